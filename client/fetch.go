@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -12,6 +13,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
+	"github.com/kvd-io/kvd/internal/grant"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
@@ -45,6 +47,10 @@ type fetch struct {
 	truncated     bool   // the shard has more keys than the latest batch
 	preferReplica bool   // try the replica that Config.ReadFrom prefers before the leader
 
+	grant    *grant.Grant
+	parallel int              // fetches that share the first grant
+	resumeAt *cluster.Replica // the replica whose stream has used up its grant; any other may lack the revision of a stale range
+
 	pagesWanted    atomic.Int64     // number of pages that the consumer has requested
 	pagesDelivered int64            // number of pages that the consumer has received
 	wake           chan struct{}    // signaled when pagesWanted grows; capacity 1
@@ -67,6 +73,7 @@ func (c *Client) newFetch(g slotGroup, o *rangeOptions, sp span, rev uint64, gro
 		remaining:     limit,
 		batchSize:     min(max(limit/uint64(groups)+1, minBatchSize), limit),
 		preferReplica: o.preferReplica && rev != 0 && c.cluster.PrefersReplica(),
+		parallel:      groups,
 		wake:          make(chan struct{}, 1),
 		pages:         make(chan fetchedPage, 1),
 	}
@@ -100,6 +107,7 @@ type fetchedPage struct {
 // so that a partial range never looks complete.
 func (f *fetch) run(ctx context.Context) {
 	defer close(f.pages)
+	f.grant = grant.New(ctx)
 	f.err = f.fetchPages(ctx)
 }
 
@@ -129,11 +137,20 @@ func (f *fetch) fetchPages(ctx context.Context) error {
 
 // fetchBatch makes attempts until a stream runs to its end, or an error is final.
 func (f *fetch) fetchBatch(ctx context.Context) error {
+	defer f.grant.End()
 	retry := f.client.cluster.NewRetry(ctx)
 	for {
 		progress, err := f.attempt(ctx, retry)
 		if err == nil {
 			return nil
+		}
+		if errors.Is(err, errGrantUsedUp) {
+			// Request more memory only when the consumer has reached the last page.
+			if err := f.awaitPagesWanted(ctx, f.pagesDelivered); err != nil {
+				return err
+			}
+			retry = f.client.cluster.NewRetry(ctx)
+			continue
 		}
 
 		// An attempt that made progress resets the retry state.
@@ -150,16 +167,26 @@ func (f *fetch) fetchBatch(ctx context.Context) error {
 
 // waitForDemand waits until the consumer needs more than the latest batch, and doubles the size of the next one.
 func (f *fetch) waitForDemand(ctx context.Context) error {
-	for f.pagesWanted.Load() <= f.pagesDelivered {
+	if err := f.awaitPagesWanted(ctx, f.pagesDelivered+1); err != nil {
+		return err
+	}
+	f.batchSize = min(2*f.batchSize, f.remaining)
+	return nil
+}
+
+func (f *fetch) awaitPagesWanted(ctx context.Context, count int64) error {
+	for f.pagesWanted.Load() < count {
 		select {
 		case <-f.wake:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
-	f.batchSize = min(2*f.batchSize, f.remaining)
 	return nil
 }
+
+// errGrantUsedUp ends a stream whose further keys need another grant.
+var errGrantUsedUp = errors.New("the range has used up its grant")
 
 // attemptError wraps the error of an attempt with the replica that it was sent to.
 type attemptError struct {
@@ -202,6 +229,16 @@ func (f *fetch) attempt(ctx context.Context, retry *cluster.Retry) (progress boo
 	if err != nil {
 		return false, err
 	}
+	rep = cmp.Or(f.resumeAt, rep)
+	f.resumeAt = nil
+
+	f.truncated = false
+	req, probing := f.request()
+	bound := kvdpb.BoundOf(req)
+	req.Header.Grant, err = retry.AwaitGrant(rep.Node, f.grant, bound, f.parallel)
+	if err != nil {
+		return false, err
+	}
 	if retry.AllowStale || retry.PreferReplica {
 		rep.Node.AddStaleReads(1)
 		defer rep.Node.AddStaleReads(-1)
@@ -216,8 +253,6 @@ func (f *fetch) attempt(ctx context.Context, retry *cluster.Retry) (progress boo
 		return false, &attemptError{rep, err}
 	}
 
-	f.truncated = false
-	req, probing := f.request()
 	stream, err := kvdpb.NewKVClient(conn).Range(f.client.cluster.WithUser(ctx), req)
 	for err == nil {
 		var resp *kvdpb.RangeResponse
@@ -230,13 +265,33 @@ func (f *fetch) attempt(ctx context.Context, retry *cluster.Retry) (progress boo
 
 		progress = true
 		rep.Node.ObserveHeader(resp.Header)
+		f.grant.Receive(kvdpb.MemoryOfKeys(resp.Kvs))
+		if f.grant != nil && resp.NeededBytes != 0 {
+			f.grant.Need(int(resp.NeededBytes))
+			f.resumeAt = rep
+			if len(resp.Kvs) == 0 {
+				continue
+			}
+		}
 		if probing { // the request only checks for keys beyond the limit
 			resp.More = resp.More || len(resp.Kvs) > 0
 			resp.Kvs = nil
 		}
 		err = f.deliver(ctx, resp)
+
+		// A node that does not observe grants keeps sending, so each page needs the memory for the next.
+		if err == nil && req.Header.Grant == 0 && !resp.More {
+			if _, ok := rep.Node.TryGrant(f.grant, bound, f.parallel); !ok {
+				f.resumeAt = rep
+				return progress, errGrantUsedUp
+			}
+		}
 	}
 
+	if errors.Is(err, io.EOF) && f.resumeAt != nil {
+		return progress, errGrantUsedUp
+	}
+	f.resumeAt = nil
 	if errors.Is(err, io.EOF) {
 		return progress, nil
 	}

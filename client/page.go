@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/internal/grant"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/revision"
 )
@@ -43,15 +44,6 @@ func (c *Client) RangePage(ctx context.Context, opts ...RangeOption) (Page, erro
 	return page, nil
 }
 
-// PageQuota lets a proxy account for the memory of a RangePage. Before the read and after each key, grow is called with the
-// number of shards that are read concurrently, and the size in bytes of the keys and values so far. If it returns an error,
-// RangePage fails with it.
-//
-// Experimental: intended for the kvd gateways. It may change or be removed in any release.
-func PageQuota(grow func(shards, bytes int) error) RangeOption {
-	return rangeOption(func(o *rangeOptions) { o.pageQuota = grow })
-}
-
 func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 	if o.limit == 0 {
 		o.limit = DefaultPageSize
@@ -76,25 +68,13 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 		}
 	}
 
-	shards := 0
-	if o.pageQuota != nil {
-		groups, err := c.groupsFor(ctx, c.cluster.NewRetry(ctx), o.span())
-		if err != nil {
-			return Page{}, err
-		}
-		shards = len(groups)
-		if err := o.pageQuota(shards, 0); err != nil {
-			return Page{}, err
-		}
-	}
-
 	s, err := c.scan(ctx, o, revisions)
 	if err != nil {
 		return Page{}, err
 	}
 	defer s.close()
 
-	page, err := s.readPageKeys(o, shards)
+	page, err := s.readPageKeys(o.limit, grant.ScopeOf(ctx))
 	if err != nil {
 		return Page{}, err
 	}
@@ -111,11 +91,11 @@ func (c *Client) rangePage(ctx context.Context, o *rangeOptions) (Page, error) {
 	return page, nil
 }
 
-// readPageKeys returns a page with only its keys, up to the limit or maxPageBytes. shards is passed to the PageQuota.
-func (s *scan) readPageKeys(o *rangeOptions, shards int) (Page, error) {
+// readPageKeys returns a page with only its keys, up to the limit or maxPageBytes, and charges them to memory.
+func (s *scan) readPageKeys(limit int, memory *grant.Scope) (Page, error) {
 	var page Page
 	size := 0
-	for s.returnedKeys < o.limit && size < maxPageBytes {
+	for s.returnedKeys < limit && size < maxPageBytes {
 		kv, err := s.next()
 		if err != nil {
 			return Page{}, err
@@ -126,11 +106,7 @@ func (s *scan) readPageKeys(o *rangeOptions, shards int) (Page, error) {
 
 		page.KVs = append(page.KVs, newKeyValue(kv, ""))
 		size += len(kv.Key) + len(kv.Value)
-		if o.pageQuota != nil {
-			if err := o.pageQuota(shards, size); err != nil {
-				return Page{}, err
-			}
-		}
+		memory.Keep(kv.MemoryBytes())
 	}
 	return page, nil
 }

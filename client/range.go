@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
+	"github.com/kvd-io/kvd/internal/grant"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 )
 
@@ -105,6 +106,7 @@ func (o *rangeOptions) errorKey() string {
 type scan struct {
 	client     *Client
 	ctx        context.Context //nolint:containedctx // the caller's context
+	memory     *grant.Scope    // the keys that have arrived, and that next has not returned yet
 	opts       rangeOptions    // options for the rest of the range
 	span       span            // the rest of the range
 	revisions  map[uint32]uint64
@@ -170,9 +172,11 @@ func (c *Client) scanSpan(ctx context.Context, o *rangeOptions, sp span, revisio
 		return nil, ErrClosed
 	}
 
+	ctx, memory := grant.NewScope(ctx)
 	s := &scan{
 		client:    c,
 		ctx:       ctx,
+		memory:    memory,
 		opts:      *o,
 		span:      sp,
 		revisions: revisions,
@@ -365,6 +369,7 @@ func (s *scan) followSlots(src *shardSource) error {
 
 // close cancels all fetches and waits for their goroutines to exit.
 func (s *scan) close() {
+	defer s.memory.DropAll()
 	if s.cancel == nil {
 		return
 	}
@@ -420,7 +425,7 @@ func (s *scan) skipReturnedKeys() {
 	}
 }
 
-// next returns the next key, or nil at the end.
+// next returns the next key, or nil at the end. A caller that keeps the key has to charge it.
 func (s *scan) next() (*kvdpb.KeyValue, error) {
 	if err := s.awaitNextKeys(); err != nil {
 		return nil, err
@@ -434,6 +439,7 @@ func (s *scan) next() (*kvdpb.KeyValue, error) {
 	s.lastSource = src
 	s.lastKey = kv.Key
 	s.returnedKeys++
+	s.memory.Drop(kv.MemoryBytes())
 	s.retry.RecordProgress()
 	return kv, nil
 }

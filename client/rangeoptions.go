@@ -8,15 +8,10 @@ import (
 
 // All reads of a range take the type RangeOption, so each rejects the options that it would otherwise drop.
 
-var errQuotaNeedsPage = &explainedError{Kind: ErrInvalid, Message: "PageQuota is only valid with RangePage"}
-
 // checkForRange rejects the options that Range does not support.
 func (o *rangeOptions) checkForRange() error {
-	switch {
-	case o.pageToken != "":
+	if o.pageToken != "" {
 		return &explainedError{Kind: ErrInvalid, Message: "a page token is only valid with RangePage"}
-	case o.pageQuota != nil:
-		return errQuotaNeedsPage
 	}
 	return nil
 }

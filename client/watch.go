@@ -7,6 +7,8 @@ import (
 	"iter"
 	"sync"
 	"time"
+
+	"github.com/kvd-io/kvd/internal/grant"
 )
 
 // Event is a change of one key.
@@ -332,6 +334,8 @@ func (c *Client) yieldInitialKeys(ctx context.Context, o *watchOptions, yield fu
 	}
 	defer s.close()
 
+	_, memory := grant.NewScope(ctx)
+	defer memory.DropAll()
 	update := Update{Initial: true}
 	size := 0
 	for {
@@ -349,7 +353,9 @@ func (c *Client) yieldInitialKeys(ctx context.Context, o *watchOptions, yield fu
 			}
 			update.Events = nil
 			size = 0
+			memory.DropAll()
 		}
+		memory.Keep(kv.MemoryBytes())
 		size += len(kv.Key) + len(kv.Value)
 		update.Events = append(update.Events, &Event{KV: newKeyValue(kv, "")})
 	}

@@ -94,6 +94,9 @@ const (
 	OutOfBounds Code = 20
 	// Redirected: the transaction was not executed, and is to be sent to the anchor in Outcome.Increment.
 	Redirected Code = 21
+	// ExceedsMaxBytes: the next message needs Outcome.NeededBytes, which is more than the take allows. This is not recorded, so
+	// the attempt can be retried with a higher limit.
+	ExceedsMaxBytes Code = 22
 )
 
 // RejectsIncrement reports whether the code is due to the value of a counter.
@@ -123,6 +126,7 @@ func (c Code) String() string {
 		Overflow:        "Overflow",
 		OutOfBounds:     "OutOfBounds",
 		Redirected:      "Redirected",
+		ExceedsMaxBytes: "ExceedsMaxBytes",
 	}
 
 	if int(c) < len(names) && names[c] != "" {
@@ -155,7 +159,9 @@ type Outcome struct {
 	DeletedCount uint32
 	// Increment is the logpb.Put.Ordinal of the increment that was rejected, or to which the transaction was redirected.
 	Increment uint32
-	Code      Code
+	// NeededBytes is set with ExceedsMaxBytes.
+	NeededBytes uint32
+	Code        Code
 	// Rejections is a result of a Prepare.
 	Rejections Rejections
 	// More is set if a DeleteRange has reached its limit, or if another command has to be repeated to finish its work.

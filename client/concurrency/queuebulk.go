@@ -6,6 +6,7 @@ import (
 	"fmt"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/grant"
 	"github.com/kvd-io/kvd/proto/queue"
 )
 
@@ -60,7 +61,11 @@ type bulkOp interface {
 // After an error, count has those that are known to be changed.
 func (q *Queue) runBulk(ctx context.Context, op bulkOp, total int) (count int, _ []string, _ error) {
 	maxLimit := max(1, min(queue.MaxBatch, maxBulkBytes/(keysPerBulkMessage*len(q.prefix))))
+	ctx, batchMemory := grant.NewScope(ctx)
+	defer batchMemory.DropAll()
+
 	for limit := maxLimit; count < total; {
+		batchMemory.DropAll()
 		if op.isDone() && !client.IsIdempotent(ctx) {
 			return count, op.skipped(), nil
 		}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/grant"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/queue"
 )
@@ -74,6 +75,9 @@ func (q *Queue) stats(ctx context.Context, onlyDepth bool) (stats QueueStats, er
 	if err := q.check(); err != nil {
 		return stats, err
 	}
+	ctx, memory := grant.NewScope(ctx)
+	defer memory.DropAll()
+
 	resp, err := q.client.Internal().QueueDepth(ctx, q.name)
 	if resp.GetCounted() && resp.Revision == 0 && !onlyDepth {
 		resp, err = q.depthAfterRevision(ctx)

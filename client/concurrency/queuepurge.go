@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/grant"
 	"github.com/kvd-io/kvd/proto/queue"
 )
 
@@ -144,6 +145,9 @@ func (p *purge) runPass(ctx context.Context, read queue.Reader) error {
 
 // deleteBatch deletes messages with their records. If a named job moves meanwhile, it tries again with each half.
 func (p *purge) deleteBatch(ctx context.Context, batch []queue.Message) error {
+	ctx, memory := grant.NewScope(ctx)
+	defer memory.DropAll()
+
 	records, err := p.queue.followNames(ctx, batch)
 	if err != nil {
 		return err

@@ -87,7 +87,7 @@ func NewError(err error, defaultReason string) Error {
 		out.Revision = compacted.Oldest
 	}
 	if bound, ok := errors.AsType[*client.BoundError](err); ok {
-		counter := NewKeyValue(client.KeyValue{Key: bound.Key}, false /* withValue */)
+		counter := NewKeyValue(client.KeyValue{Key: bound.Key}, false /* withValue */, ValueForm{})
 		out.Key, out.KeyBase64 = counter.Key, counter.KeyBase64
 	}
 	return out

@@ -18,15 +18,15 @@ type Progress struct {
 }
 
 // NewEvent converts an event. initial is true if the key already existed when the watch began.
-func NewEvent(e *client.Event, initial bool) Event {
+func NewEvent(e *client.Event, initial bool, form ValueForm) Event {
 	kind := "put"
 	if e.Deleted {
 		kind = "delete"
 	}
 	return Event{
 		Type:     kind,
-		KeyValue: NewKeyValue(e.KV, !e.Deleted /* withValue */),
-		Prev:     PrevKeyValue(e.Prev),
+		KeyValue: NewKeyValue(e.KV, !e.Deleted /* withValue */, form),
+		Prev:     PrevKeyValue(e.Prev, form),
 		Initial:  initial,
 		Expired:  e.Expired,
 	}
@@ -51,14 +51,14 @@ type History struct {
 }
 
 // NewVersion converts a version of a key.
-func NewVersion(v client.KeyVersion) Version {
+func NewVersion(v client.KeyVersion, form ValueForm) Version {
 	kind := "put"
 	if v.Deleted {
 		kind = "delete"
 	}
 	return Version{
 		Type:     kind,
-		KeyValue: NewKeyValue(v.KeyValue, !v.Deleted /* withValue */),
+		KeyValue: NewKeyValue(v.KeyValue, !v.Deleted /* withValue */, form),
 		Time:     v.Time().Format(TimeFormat),
 		Expired:  v.Expired,
 	}

@@ -1,7 +1,6 @@
 package jsonapi
 
 import (
-	"encoding/base64"
 	"time"
 
 	"github.com/kvd-io/kvd/client/concurrency"
@@ -36,14 +35,14 @@ type JobContent struct {
 }
 
 // NewJob converts the description of a job.
-func NewJob(info concurrency.JobInfo) Job {
+func NewJob(info concurrency.JobInfo, form ValueForm) Job {
 	if info.State == concurrency.JobNone {
 		return Job{State: info.State}
 	}
 	job := Job{
 		State:       info.State,
 		PushID:      info.PushID,
-		JobContent:  newJobContent(info.Value, info.Priority, info.Due),
+		JobContent:  newJobContent(info.Value, info.Priority, info.Due, form),
 		Attempts:    &info.Attempts,
 		Since:       info.Since.UTC().Format(time.RFC3339),
 		Worker:      info.Worker,
@@ -52,16 +51,14 @@ func NewJob(info concurrency.JobInfo) Job {
 		ModRevision: info.ModRevision,
 	}
 	if next := info.Next; next != nil {
-		job.Next = new(newJobContent(next.Value, next.Priority, next.Due))
+		job.Next = new(newJobContent(next.Value, next.Priority, next.Due, form))
 	}
 	return job
 }
 
-func newJobContent(value []byte, priority int, due time.Time) JobContent {
-	content := JobContent{Text: TextOrNil(value), Priority: &priority}
-	if content.Text == nil {
-		content.ValueBase64 = base64.StdEncoding.EncodeToString(value)
-	}
+func newJobContent(value []byte, priority int, due time.Time, form ValueForm) JobContent {
+	content := JobContent{Priority: &priority}
+	content.Text, content.ValueBase64 = form.oneField(value)
 	if !due.IsZero() {
 		content.Due = due.UTC().Format(time.RFC3339)
 	}

@@ -16,9 +16,9 @@ import (
 type KeyValue struct {
 	Key       *string `json:"key,omitempty"`        // the key if it is UTF-8
 	KeyBase64 string  `json:"key_base64,omitempty"` // the key if it is not UTF-8
-	// Value accompanies ValueBase64. It is null, unless WithValueField makes it repeat that.
+	// Value accompanies ValueBase64. It is null, unless ValueForm.HasValueField makes it repeat that.
 	Value **string `json:"value,omitempty"`
-	// ValueBase64 is absent if the request returns no values.
+	// ValueBase64 is absent if the request returns no values, or if ValueForm.Once selects the text.
 	ValueBase64 *string `json:"value_base64,omitempty"`
 	// Text is the value as text, if it is UTF-8.
 	Text           *string `json:"text,omitempty"`
@@ -35,7 +35,7 @@ type KeyValue struct {
 }
 
 // NewKeyValue converts a version of a key, with or without its value.
-func NewKeyValue(kv client.KeyValue, withValue bool) KeyValue {
+func NewKeyValue(kv client.KeyValue, withValue bool, form ValueForm) KeyValue {
 	out := KeyValue{
 		CreateRevision: kv.CreateRevision,
 		ModRevision:    kv.ModRevision,
@@ -55,25 +55,26 @@ func NewKeyValue(kv client.KeyValue, withValue bool) KeyValue {
 		return out
 	}
 
-	out.Value = new(*string)
-	out.ValueBase64 = new(base64.StdEncoding.EncodeToString(kv.Value))
-	out.Text = TextOrNil(kv.Value)
+	out.Text, out.ValueBase64 = form.fields(kv.Value)
+	if !form.Once {
+		out.Value = new(form.valueField(out.ValueBase64))
+	}
 	return out
 }
 
 // OptionalKeyValue converts kv including its value, or returns nil if kv is nil.
-func OptionalKeyValue(kv *client.KeyValue) *KeyValue {
+func OptionalKeyValue(kv *client.KeyValue, form ValueForm) *KeyValue {
 	if kv == nil {
 		return nil
 	}
-	out := NewKeyValue(*kv, true /* withValue */)
+	out := NewKeyValue(*kv, true /* withValue */, form)
 	return &out
 }
 
 // PrevKeyValue is OptionalKeyValue for a version that a write has replaced. It omits the remaining time, so that a retry of the
 // write has the same response.
-func PrevKeyValue(kv *client.KeyValue) *KeyValue {
-	out := OptionalKeyValue(kv)
+func PrevKeyValue(kv *client.KeyValue, form ValueForm) *KeyValue {
+	out := OptionalKeyValue(kv, form)
 	if out != nil {
 		out.LeftMS = nil
 	}

@@ -1,8 +1,6 @@
 package jsonapi
 
 import (
-	"encoding/base64"
-
 	"github.com/kvd-io/kvd/client"
 )
 
@@ -24,13 +22,13 @@ type Ticket struct {
 	Limit       int     `json:"limit,omitempty"` // the maximum number of holders of a semaphore
 	Owner       string  `json:"owner"`
 	Lease       string  `json:"lease"`
-	Value       *string `json:"value"` // null, unless WithValueField sets it
-	ValueBase64 string  `json:"value_base64"`
+	Value       *string `json:"value"` // null, unless ValueForm.HasValueField sets it
+	ValueBase64 *string `json:"value_base64,omitempty"`
 	Text        *string `json:"text,omitempty"`
 }
 
 // NewLock converts the state of a lock.
-func NewLock(l *client.LockState) Lock {
+func NewLock(l *client.LockState, form ValueForm) Lock {
 	out := Lock{
 		Lock:    PrintableName(l.Name),
 		Queue:   make([]Ticket, len(l.Queue)),
@@ -43,6 +41,7 @@ func NewLock(l *client.LockState) Lock {
 	}
 
 	for i, h := range l.Queue {
+		text, encoded := form.fields(h.Value)
 		out.Queue[i] = Ticket{
 			Token:       h.Token,
 			Held:        h.Granted,
@@ -50,16 +49,17 @@ func NewLock(l *client.LockState) Lock {
 			Limit:       h.Limit,
 			Owner:       PrintableName(h.Owner),
 			Lease:       LeaseID(h.Lease),
-			ValueBase64: base64.StdEncoding.EncodeToString(h.Value),
-			Text:        TextOrNil(h.Value),
+			Value:       form.valueField(encoded),
+			ValueBase64: encoded,
+			Text:        text,
 		}
 	}
 	return out
 }
 
 // NewListedLock converts a lock in a list, which omits its waiters.
-func NewListedLock(l client.LockState) Lock {
-	out := NewLock(&l)
+func NewListedLock(l client.LockState, form ValueForm) Lock {
+	out := NewLock(&l, form)
 	out.More = len(l.Queue) < l.Holding
 	return out
 }
@@ -70,10 +70,10 @@ type Locks struct {
 }
 
 // NewLocks converts locks.
-func NewLocks(locks []client.LockState) Locks {
+func NewLocks(locks []client.LockState, form ValueForm) Locks {
 	out := Locks{make([]Lock, len(locks))}
 	for i := range locks {
-		out.Locks[i] = NewListedLock(locks[i])
+		out.Locks[i] = NewListedLock(locks[i], form)
 	}
 	return out
 }

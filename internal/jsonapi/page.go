@@ -36,7 +36,7 @@ type Matches struct {
 func NewEntries(entries []client.Entry) []Entry {
 	out := make([]Entry, len(entries))
 	for i, e := range entries {
-		kv := NewKeyValue(client.KeyValue{Key: e.Name}, false /* withValue */)
+		kv := NewKeyValue(client.KeyValue{Key: e.Name}, false /* withValue */, ValueForm{})
 		out[i] = Entry{kv.Key, kv.KeyBase64, e.Folder}
 	}
 	return out

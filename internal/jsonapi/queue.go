@@ -1,7 +1,6 @@
 package jsonapi
 
 import (
-	"encoding/base64"
 	"fmt"
 	"strings"
 	"time"
@@ -12,8 +11,8 @@ import (
 // Message is a message taken from a queue.
 type Message struct {
 	ID          string  `json:"id"`
-	Value       *string `json:"value,omitempty"` // only in kvctl; see WithValueField
-	ValueBase64 string  `json:"value_base64"`
+	Value       *string `json:"value,omitempty"` // only in kvctl
+	ValueBase64 *string `json:"value_base64,omitempty"`
 	Text        *string `json:"text,omitempty"` // the value if it is UTF-8
 	Attempts    int     `json:"attempts"`       // number of deliveries, including this one
 	PushID      string  `json:"push_id"`        // the same for all deliveries
@@ -23,11 +22,13 @@ type Message struct {
 }
 
 // NewMessage converts a message that was taken.
-func NewMessage(m *concurrency.Message) Message {
+func NewMessage(m *concurrency.Message, form ValueForm) Message {
+	text, encoded := form.fields(m.Value)
 	return Message{
 		ID:          m.ID,
-		ValueBase64: base64.StdEncoding.EncodeToString(m.Value),
-		Text:        TextOrNil(m.Value),
+		Value:       form.valueField(encoded),
+		ValueBase64: encoded,
+		Text:        text,
 		Attempts:    m.Attempts,
 		PushID:      m.PushID(),
 		Priority:    m.Priority,
@@ -55,18 +56,18 @@ type Messages struct {
 }
 
 // NewMessages converts a page.
-func NewMessages(page concurrency.MessagePage) Messages {
+func NewMessages(page concurrency.MessagePage, form ValueForm) Messages {
 	out := Messages{Messages: []ListedMessage{}, More: page.NextToken != "", NextToken: page.NextToken, Revision: page.Revision}
 	for _, m := range page.Messages {
-		out.Messages = append(out.Messages, NewListedMessage(m))
+		out.Messages = append(out.Messages, NewListedMessage(m, form))
 	}
 	return out
 }
 
 // NewListedMessage converts a message of a page.
-func NewListedMessage(m concurrency.ListedMessage) ListedMessage {
+func NewListedMessage(m concurrency.ListedMessage, form ValueForm) ListedMessage {
 	listed := ListedMessage{
-		Message:  NewMessage(&m.Message),
+		Message:  NewMessage(&m.Message, form),
 		Since:    m.Since.UTC().Format(time.RFC3339),
 		Worker:   m.Worker,
 		Expired:  m.Expired,

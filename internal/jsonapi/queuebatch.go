@@ -1,7 +1,6 @@
 package jsonapi
 
 import (
-	"encoding/base64"
 	"errors"
 	"fmt"
 	"time"
@@ -37,12 +36,11 @@ type Delivery struct {
 }
 
 // NewDeliveries converts the messages of a pop.
-func NewDeliveries(messages []concurrency.Message, waited time.Duration) Deliveries {
+func NewDeliveries(messages []concurrency.Message, waited time.Duration, form ValueForm) Deliveries {
 	out := Deliveries{Messages: make([]Delivery, len(messages)), WaitedMs: waited.Milliseconds()}
 	for i, m := range messages {
 		d := Delivery{
 			ID:       m.ID,
-			Text:     TextOrNil(m.Value),
 			Attempts: m.Attempts,
 			PushID:   m.PushID(),
 			Priority: m.Priority,
@@ -50,9 +48,7 @@ func NewDeliveries(messages []concurrency.Message, waited time.Duration) Deliver
 			Reason:   m.Reason,
 			Alone:    m.Alone,
 		}
-		if d.Text == nil {
-			d.ValueBase64 = base64.StdEncoding.EncodeToString(m.Value)
-		}
+		d.Text, d.ValueBase64 = form.oneField(m.Value)
 		out.Messages[i] = d
 	}
 	return out

@@ -1,6 +1,8 @@
 package jsonapi
 
 import (
+	"slices"
+
 	"github.com/kvd-io/kvd/client"
 )
 
@@ -50,8 +52,16 @@ type RangeResult struct {
 	More  bool       `json:"more,omitempty"`
 }
 
+// ReturnsKeys reports whether an operation of either branch can return keys.
+func (t *Txn) ReturnsKeys() bool {
+	return slices.ContainsFunc(slices.Concat(t.Then, t.Else), func(op Op) bool {
+		hasPrev := (op.Put != nil && op.Put.Prev) || (op.Delete != nil && op.Delete.Prev)
+		return hasPrev || op.Get != nil || op.Range != nil
+	})
+}
+
 // NewTxnResult converts the response to a transaction. ops are the operations of the executed branch.
-func NewTxnResult(res client.TxnResult, ops []ExecutedOp) TxnResult {
+func NewTxnResult(res client.TxnResult, ops []ExecutedOp, form ValueForm) TxnResult {
 	out := TxnResult{Succeeded: res.Succeeded, Revision: res.Revision, Results: make([]OpResult, len(ops))}
 	for i, op := range ops {
 		converted := &out.Results[i]
@@ -69,17 +79,17 @@ func NewTxnResult(res client.TxnResult, ops []ExecutedOp) TxnResult {
 		case result.Err != nil:
 			converted.Error = result.Err.Error()
 		case op.Put != nil:
-			converted.Put = &PutResult{Prev: PrevKeyValue(result.KV)}
+			converted.Put = &PutResult{Prev: PrevKeyValue(result.KV, form)}
 		case op.Increment != nil:
 			converted.Increment = new(NewIncrementResponse(result.Sum))
 		case op.Get != nil:
-			converted.Get = &GetResult{KV: OptionalKeyValue(result.KV)}
+			converted.Get = &GetResult{KV: OptionalKeyValue(result.KV, form)}
 		case op.Delete != nil:
-			converted.Delete = &DeleteResult{Deleted: result.Count, Prev: PrevKeyValue(result.KV)}
+			converted.Delete = &DeleteResult{Deleted: result.Count, Prev: PrevKeyValue(result.KV, form)}
 		case op.Range != nil:
 			converted.Range = &RangeResult{KVs: []KeyValue{}, Count: max(result.Count, uint64(len(result.KVs))), More: result.More}
 			for _, kv := range result.KVs {
-				converted.Range.KVs = append(converted.Range.KVs, NewKeyValue(kv, !op.Range.KeysOnly))
+				converted.Range.KVs = append(converted.Range.KVs, NewKeyValue(kv, !op.Range.KeysOnly, form))
 			}
 		}
 	}

@@ -253,3 +253,35 @@ func TestPlanFitsHeap(t *testing.T) {
 		}
 	}
 }
+
+// Reservations that keep their memory while they wait for more all finish, and exceed their pool by about one of them.
+func TestGrowersDoNotDeadlock(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const growers, fullSize = 40, 12 * mib
+		c := NewBudget(testLimit).Consumer("responses", Responses)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+
+		var running sync.WaitGroup
+		for i := range growers {
+			running.Go(func() {
+				r := c.For(strconv.Itoa(i % 3))
+				defer r.Release()
+				for size := mib / 2; size <= fullSize; size += mib / 2 {
+					if err := r.Grow(ctx, size); err != nil {
+						t.Errorf("growing to %d bytes: %v", size, err)
+						return
+					}
+					if used, limit := c.Used(), c.Max()+c.Max()/negligibleDivisor+fullSize; used > limit {
+						t.Errorf("%d bytes are in use, want at most %d", used, limit)
+					}
+					time.Sleep(time.Millisecond)
+				}
+			})
+		}
+		running.Wait()
+		if used := c.Budget().Used(); used != 0 {
+			t.Errorf("%d bytes are charged in the end, want 0", used)
+		}
+	})
+}

@@ -24,6 +24,10 @@ type account struct {
 //   - A queue whose account holds almost nothing is starved, and is not skipped. A message of 70 MiB thus holds up new
 //     reservations until at most 10 MiB are in use. It is then admitted, although it exceeds a fair share.
 //
+// A large reservation that grows keeps its memory while it waits. Such growers are served before the queues, the largest first. If they
+// hold almost all of the memory in use, none of them would ever release any, so the largest is admitted beyond the capacity. It stays
+// the largest until it is released, so the pool exceeds its capacity by about one reservation at most.
+//
 // Reservations of the class State never wait. Budget.mu must be held for all methods except capacityGivenState.
 type pool struct {
 	budget *Budget
@@ -33,6 +37,7 @@ type pool struct {
 	used           int
 	byAccount      map[account]int // accounts with a zero balance are omitted
 	queues         []*waitQueue    // served round-robin; none is empty
+	growers        []*grower       // the largest first
 	transfers      map[*Transfer]struct{}
 	denied         Reservation // the latest reservation that did not fit since Budget.closeStalled last ran
 	checkScheduled bool        // a call of Budget.closeStalled is pending
@@ -47,6 +52,13 @@ type waitQueue struct {
 type waiter struct {
 	bytes   int
 	granted chan struct{} // closed once the bytes are charged
+}
+
+// grower is a waiter that holds a part of its bytes already.
+type grower struct {
+	waiter
+	account
+	held int
 }
 
 func newPool(b *Budget, class Class, parts int) pool {
@@ -109,7 +121,73 @@ func (p *pool) isStarved(q *waitQueue) bool {
 
 // mustQueue reports whether a new reservation of an account has to wait behind others.
 func (p *pool) mustQueue(a account) bool {
-	return slices.ContainsFunc(p.queues, func(q *waitQueue) bool { return q.account == a || p.isStarved(q) })
+	return p.yieldsToGrowers(a) || slices.ContainsFunc(p.queues, func(q *waitQueue) bool { return q.account == a || p.isStarved(q) })
+}
+
+// yieldsToGrowers reports whether an account has growers, or another one is starved in the sense of isStarved: its growers wait,
+// although it has almost nothing else.
+func (p *pool) yieldsToGrowers(a account) bool {
+	if len(p.growers) == 0 {
+		return false
+	}
+	waiting := make(map[account]int)
+	for _, g := range p.growers {
+		waiting[g.account] += g.held
+	}
+	for other, held := range waiting {
+		if other == a || p.byAccount[other]-held <= p.capacity()/negligibleDivisor {
+			return true
+		}
+	}
+	return false
+}
+
+// addGrower adds a grower behind those that hold at least as much.
+func (p *pool) addGrower(g *grower) {
+	i := slices.IndexFunc(p.growers, func(other *grower) bool { return other.held < g.held })
+	if i < 0 {
+		i = len(p.growers)
+	}
+	p.growers = slices.Insert(p.growers, i, g)
+}
+
+// removeGrower returns false if the grower was granted its bytes already.
+func (p *pool) removeGrower(g *grower) bool {
+	i := slices.Index(p.growers, g)
+	if i >= 0 {
+		p.growers = slices.Delete(p.growers, i, i+1)
+	}
+	return i >= 0
+}
+
+// hasSpaceFor reports whether a grower fits, like a new reservation of its whole size.
+func (p *pool) hasSpaceFor(g *grower) bool {
+	p.charge(g.account, -g.held)
+	defer p.charge(g.account, g.held)
+	return p.fits(g.account, g.bytes)
+}
+
+// isHeldByGrowers reports whether almost no memory will be released unless a grower proceeds.
+func (p *pool) isHeldByGrowers() bool {
+	active := p.used
+	for _, g := range p.growers {
+		active -= g.held
+	}
+	return active <= p.capacity()/negligibleDivisor
+}
+
+func (p *pool) serveGrowers() {
+	for i := 0; i < len(p.growers); {
+		g := p.growers[i]
+		breaksDeadlock := i == 0 && p.isHeldByGrowers()
+		if !breaksDeadlock && !p.hasSpaceFor(g) {
+			i++
+			continue
+		}
+		p.charge(g.account, g.bytes-g.held)
+		close(g.granted)
+		p.growers = slices.Delete(p.growers, i, i+1)
+	}
 }
 
 // enqueue adds a waiter, and returns its queue.
@@ -141,9 +219,14 @@ func (p *pool) serveWaiters() {
 		return
 	}
 
+	p.serveGrowers()
 	for i := 0; i < len(p.queues); {
 		q := p.queues[i]
 		w := q.waiters[0]
+		if p.yieldsToGrowers(q.account) {
+			i++
+			continue
+		}
 		if !p.fits(q.account, w.bytes) {
 			if p.isStarved(q) {
 				return

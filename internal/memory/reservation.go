@@ -112,28 +112,19 @@ func (r *Reservation) Resize(ctx context.Context, n int) error {
 		c.usage.Rejected++
 		return fmt.Errorf("%w (it needs %d MiB, and the limit is %d MiB)", ErrTooLarge, n>>20, c.Max()>>20)
 	}
-
-	overhead := c.budget.waiting.For(r.user)
-	if !overhead.TryResize(waiterBytes) {
-		return ErrOverloaded
-	}
-	defer overhead.Release()
-
-	if deadline, ok := ctx.Deadline(); ok {
-		margin := min(time.Until(deadline)/10, deadlineMargin)
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithDeadline(ctx, deadline.Add(-margin))
-		defer cancel()
-	}
 	return r.wait(ctx, n)
 }
 
-// Grow is like Resize for a caller that keeps its data while it waits. The data counts as State meanwhile, so that growing
-// reservations cannot deadlock. n is capped at Consumer.Max, at which a reservation has its pool almost to itself.
+// Grow is like Resize for a caller that keeps its data while it waits. A large reservation keeps its memory meanwhile, also after an
+// error; see pool for why that cannot deadlock. A small one counts as State instead, so that it delays no small message. n is capped
+// at Consumer.Max, at which a reservation has its pool almost to itself.
 func (r *Reservation) Grow(ctx context.Context, n int) error {
 	n = min(n, r.consumer.Max())
 	if r.TryResize(n) {
 		return nil
+	}
+	if r.bytes > SmallBytes {
+		return r.wait(ctx, n)
 	}
 
 	kept := r.consumer.budget.waiting.For(r.user)
@@ -154,16 +145,35 @@ func WithDecoded(encoded, decoded int) int {
 	return encoded + decoded
 }
 
-// wait queues an empty reservation until it is granted n bytes.
+// wait queues an empty or a large reservation until it is granted n bytes.
 func (r *Reservation) wait(ctx context.Context, n int) error {
 	consumer := r.consumer
 	budget := r.consumer.budget
-	p := r.consumer.poolFor(n)
-	w := &waiter{bytes: n, granted: make(chan struct{})}
+	overhead := budget.waiting.For(r.user)
+	if !overhead.TryResize(waiterBytes) {
+		return ErrOverloaded
+	}
+	defer overhead.Release()
+
+	if deadline, ok := ctx.Deadline(); ok {
+		margin := min(time.Until(deadline)/10, deadlineMargin)
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithDeadline(ctx, deadline.Add(-margin))
+		defer cancel()
+	}
+
+	p := consumer.poolFor(n)
+	w := &grower{waiter: waiter{bytes: n, granted: make(chan struct{})}, account: r.account, held: r.bytes}
+	leave := func() bool { return p.removeGrower(w) }
 
 	budget.mu.Lock()
 	consumer.usage.Waiting++
-	q := p.enqueue(r.account, w)
+	if r.bytes > 0 {
+		p.addGrower(w)
+	} else {
+		q := p.enqueue(r.account, &w.waiter)
+		leave = func() bool { return p.dequeue(q, &w.waiter) }
+	}
 	p.serveWaiters()
 	budget.recordShortage(p)
 	budget.mu.Unlock()
@@ -180,7 +190,7 @@ func (r *Reservation) wait(ctx context.Context, n int) error {
 	consumer.usage.Waiting--
 
 	// The grant can race with ctx. The queue decides: a waiter that is no longer in it has been charged.
-	if p.dequeue(q, w) {
+	if leave() {
 		consumer.usage.Rejected++
 		p.serveWaiters()
 		return ErrOverloaded

@@ -63,7 +63,7 @@ func (b *Budget) closeStalled(p *pool) {
 	b.disconnected += len(victims)
 	p.denied = Reservation{}
 	p.checkScheduled = false
-	if len(p.queues) > 0 || p.isOverdrawn() {
+	if len(p.queues) > 0 || len(p.growers) > 0 || p.isOverdrawn() {
 		b.recordShortage(p)
 	}
 	b.mu.Unlock()
@@ -82,6 +82,9 @@ func (p *pool) isShort(waitingBytes int) bool {
 		return true
 	}
 	if p.denied.bytes > 0 && !p.fits(p.denied.account, p.denied.bytes) {
+		return true
+	}
+	if len(p.growers) > 0 && !p.isHeldByGrowers() && !p.hasSpaceFor(p.growers[0]) {
 		return true
 	}
 	return slices.ContainsFunc(p.queues, func(q *waitQueue) bool { return !p.fits(q.account, waitingBytes) })

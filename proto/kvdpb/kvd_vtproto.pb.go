@@ -50,6 +50,11 @@ func (m *Header) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.Grant != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Grant))
+		i--
+		dAtA[i] = 0x38
+	}
 	if m.Layouts != 0 {
 		i -= 8
 		binary.LittleEndian.PutUint64(dAtA[i:], uint64(m.Layouts))
@@ -669,6 +674,11 @@ func (m *GetOp) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.Grant != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Grant))
+		i--
+		dAtA[i] = 0x28
+	}
 	if m.Unproven {
 		i--
 		if m.Unproven {
@@ -742,6 +752,11 @@ func (m *WriteOp) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 			return 0, err
 		}
 		i -= size
+	}
+	if m.Grant != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Grant))
+		i--
+		dAtA[i] = 0x38
 	}
 	if m.Attempt != nil {
 		size, err := m.Attempt.MarshalToSizedBufferVT(dAtA[:i])
@@ -962,6 +977,11 @@ func (m *GetResult) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.NeededBytes != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.NeededBytes))
+		i--
+		dAtA[i] = 0x28
+	}
 	if m.Resolved {
 		i--
 		if m.Resolved {
@@ -1162,6 +1182,11 @@ func (m *ShardReadResult) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if m.NeededBytes != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.NeededBytes))
+		i--
+		dAtA[i] = 0x50
 	}
 	if m.Tenure != 0 {
 		i -= 8
@@ -3052,6 +3077,11 @@ func (m *RangeResponse) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.NeededBytes != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.NeededBytes))
+		i--
+		dAtA[i] = 0x38
+	}
 	if m.Revision != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Revision))
 		i--
@@ -3813,6 +3843,13 @@ func (m *Error) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.NeededBytes != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.NeededBytes))
+		i--
+		dAtA[i] = 0x1
+		i--
+		dAtA[i] = 0xa0
+	}
 	if m.Increment != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Increment))
 		i--
@@ -3937,6 +3974,9 @@ func (m *Header) SizeVT() (n int) {
 	}
 	if m.Layouts != 0 {
 		n += 9
+	}
+	if m.Grant != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.Grant))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -4201,6 +4241,9 @@ func (m *GetOp) SizeVT() (n int) {
 	if m.Unproven {
 		n += 2
 	}
+	if m.Grant != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.Grant))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -4220,6 +4263,9 @@ func (m *WriteOp) SizeVT() (n int) {
 	if m.Attempt != nil {
 		l = m.Attempt.SizeVT()
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	if m.Grant != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.Grant))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -4332,6 +4378,9 @@ func (m *GetResult) SizeVT() (n int) {
 	if m.Resolved {
 		n += 2
 	}
+	if m.NeededBytes != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.NeededBytes))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -4429,6 +4478,9 @@ func (m *ShardReadResult) SizeVT() (n int) {
 	}
 	if m.Tenure != 0 {
 		n += 9
+	}
+	if m.NeededBytes != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.NeededBytes))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -5219,6 +5271,9 @@ func (m *RangeResponse) SizeVT() (n int) {
 	if m.Revision != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Revision))
 	}
+	if m.NeededBytes != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.NeededBytes))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -5553,6 +5608,9 @@ func (m *Error) SizeVT() (n int) {
 	if m.Increment != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Increment))
 	}
+	if m.NeededBytes != 0 {
+		n += 2 + protohelpers.SizeOfVarint(uint64(m.NeededBytes))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -5682,6 +5740,25 @@ func (m *Header) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 			m.Layouts = uint64(binary.LittleEndian.Uint64(dAtA[iNdEx:]))
 			iNdEx += 8
+		case 7:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Grant", wireType)
+			}
+			m.Grant = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.Grant |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -7350,6 +7427,25 @@ func (m *GetOp) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 			}
 			m.Unproven = bool(v != 0)
+		case 5:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Grant", wireType)
+			}
+			m.Grant = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.Grant |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -7611,6 +7707,25 @@ func (m *WriteOp) UnmarshalVTUnsafe(dAtA []byte) error {
 				return err
 			}
 			iNdEx = postIndex
+		case 7:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Grant", wireType)
+			}
+			m.Grant = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.Grant |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -8027,6 +8142,25 @@ func (m *GetResult) UnmarshalVTUnsafe(dAtA []byte) error {
 				}
 			}
 			m.Resolved = bool(v != 0)
+		case 5:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field NeededBytes", wireType)
+			}
+			m.NeededBytes = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.NeededBytes |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -8654,6 +8788,25 @@ func (m *ShardReadResult) UnmarshalVTUnsafe(dAtA []byte) error {
 			}
 			m.Tenure = uint64(binary.LittleEndian.Uint64(dAtA[iNdEx:]))
 			iNdEx += 8
+		case 10:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field NeededBytes", wireType)
+			}
+			m.NeededBytes = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.NeededBytes |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -12995,6 +13148,25 @@ func (m *RangeResponse) UnmarshalVTUnsafe(dAtA []byte) error {
 					break
 				}
 			}
+		case 7:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field NeededBytes", wireType)
+			}
+			m.NeededBytes = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.NeededBytes |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -15092,6 +15264,25 @@ func (m *Error) UnmarshalVTUnsafe(dAtA []byte) error {
 				b := dAtA[iNdEx]
 				iNdEx++
 				m.Increment |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+		case 20:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field NeededBytes", wireType)
+			}
+			m.NeededBytes = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.NeededBytes |= uint32(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}

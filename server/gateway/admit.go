@@ -3,6 +3,7 @@ package gateway
 import (
 	"context"
 	"fmt"
+	"net/http"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -65,11 +66,39 @@ func (x *Exchange) ReserveJSON(ctx context.Context, body []byte) (int, error) {
 	}
 
 	size := memory.WithDecoded(bodyCopies*len(body), decoded)
-	if x.body.TryResize(size) {
+	if x.isInBatch || x.body.TryResize(size) {
 		return size, nil
 	}
 	x.releaseSlot()
 	return size, x.body.Grow(ctx, size)
+}
+
+// batchedResponseBytes is the memory of a response in a batch, beyond the size of its request.
+const batchedResponseBytes = 256
+
+// ReserveBatch turns a request whose body contains the JSON bodies of other requests into a batch. Its charge then covers these bodies
+// until it ends, so that they are charged once and never wait for memory that their batch holds. It gives up its slot, because each
+// request needs one of its own; see NewInBatch. Errors: memory.ErrOverloaded.
+func (x *Exchange) ReserveBatch(ctx context.Context, bodies []string) error {
+	x.releaseSlot()
+	x.isBatch = true
+	size := x.body.Bytes()
+	for _, body := range bodies {
+		size += batchedResponseBytes
+		encoded := bodyCopies * len(body)
+		if decoded, _ := decodedJSONBytes([]byte(body)); decoded <= memory.MaxDecodedBytes { // ReserveJSON rejects the others
+			size += memory.WithDecoded(encoded, decoded) - encoded
+		}
+	}
+	return x.body.Grow(ctx, size)
+}
+
+// NewInBatch is NewExchange for a request of a batch. The caller acquires its slot before it starts a goroutine for it, so the
+// concurrency limit bounds the cost of these requests like that of any other.
+func (m *Memory) NewInBatch(batch *Exchange, w http.ResponseWriter, r *http.Request) *Exchange {
+	x := m.NewExchange(w, r, batch.slots)
+	x.isInBatch = true
+	return x
 }
 
 // decodedJSONBytes estimates the structs, slices and maps that decoding data would allocate. It stops counting beyond

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/internal/memory"
@@ -38,14 +39,16 @@ type Exchange struct {
 	conn    *memory.Conn
 	body    memory.Reservation
 	slots   *share.Pool // nil if there is no concurrency limit
-	hasSlot bool
+	hasSlot atomic.Bool // a read gives the slot up on any goroutine; see Response.OnWait
+
+	isBatch, isInBatch bool // see ReserveBatch
 }
 
-// NewExchange returns the exchange for a request, without a slot. The caller must release it.
+// NewExchange returns the exchange for a request, without a slot. The caller must close it.
 func (m *Memory) NewExchange(w http.ResponseWriter, r *http.Request, slots *share.Pool) *Exchange {
 	host := share.HostOf(r.RemoteAddr)
 	local, _ := r.Context().Value(http.LocalAddrContextKey).(net.Addr)
-	return &Exchange{
+	x := &Exchange{
 		ResponseWriter: w,
 		Response:       m.NewResponse(host),
 		Host:           host,
@@ -54,6 +57,8 @@ func (m *Memory) NewExchange(w http.ResponseWriter, r *http.Request, slots *shar
 		body:           m.Requests.For(host),
 		slots:          slots,
 	}
+	x.Response.OnWait(x.releaseSlot)
+	return x
 }
 
 // Release frees the memory and the slot. The exchange can acquire them again.
@@ -63,21 +68,26 @@ func (x *Exchange) Release() {
 	x.Response.Release()
 }
 
+// Close frees the memory and the slot for good.
+func (x *Exchange) Close() {
+	x.Release()
+	x.Response.Close()
+}
+
 // AcquireSlot waits until the request has a slot. It returns ErrTooManyRequests if ctx is done first.
 func (x *Exchange) AcquireSlot(ctx context.Context) error {
-	if x.hasSlot || x.slots == nil {
+	if x.hasSlot.Load() || x.slots == nil {
 		return nil
 	}
 	if err := x.slots.WaitAndTake(ctx, x.Host, 1); err != nil {
 		return ErrTooManyRequests
 	}
-	x.hasSlot = true
+	x.hasSlot.Store(true)
 	return nil
 }
 
 func (x *Exchange) releaseSlot() {
-	if x.hasSlot {
-		x.hasSlot = false
+	if x.hasSlot.Swap(false) {
 		x.slots.Return(x.Host, 1)
 	}
 }
@@ -93,21 +103,12 @@ func (x *Exchange) Collect(ctx context.Context, read func() error) error {
 	})
 }
 
-// Reserve waits until the response has this much memory, and then for a slot. It is for a request that reads values, and
-// cannot charge them one by one.
-func (x *Exchange) Reserve(ctx context.Context, bytes int) error {
-	if x.Response.Set(bytes) != nil {
-		x.releaseSlot()
-		if err := x.Response.reservation.Resize(ctx, bytes); err != nil {
-			return err
-		}
-	}
-	return x.AcquireSlot(ctx)
-}
-
 // ReadBody waits for memory, and then reads the request body within timeout. The caller acquires a slot afterwards. It
 // fails with memory.ErrOverloaded, with *http.MaxBytesError if the body exceeds limit, or with a connection error.
 func (x *Exchange) ReadBody(ctx context.Context, limit int, timeout time.Duration) ([]byte, error) {
+	if x.isInBatch {
+		return io.ReadAll(x.request.Body)
+	}
 	x.releaseSlot()
 	if x.request.ContentLength > int64(limit) {
 		return nil, &http.MaxBytesError{Limit: int64(limit)}
@@ -151,19 +152,29 @@ func (x *Exchange) IsRead() bool {
 	return x.request.Method == http.MethodGet || x.request.Method == http.MethodHead
 }
 
-// ChargeEncoded charges a complete response, before its status is sent. A read has to run in Collect.
-func (x *Exchange) ChargeEncoded(body []byte) error {
+// Charge charges a complete response, before its status is sent. A read has to run in Collect.
+func (x *Exchange) Charge(bytes int) error {
 	if x.IsRead() {
-		return x.Response.Set(len(body))
+		return x.Response.Set(bytes)
 	}
-	return x.Response.Overdraw(len(body))
+	return x.Response.Overdraw(bytes)
 }
 
 // Write sends data in chunks, each with its own deadline: slow clients get all of it, and stalled ones are disconnected.
 func (x *Exchange) Write(data []byte) (n int, err error) {
 	defer x.beginSend().End()
-	return WriteInChunks(data, x.write)
+	return messageWriter{x}.Write(data)
 }
+
+// Send is like Write for one message that is written in parts.
+func (x *Exchange) Send(write func(io.Writer)) {
+	defer x.beginSend().End()
+	write(messageWriter{x})
+}
+
+type messageWriter struct{ x *Exchange }
+
+func (w messageWriter) Write(data []byte) (int, error) { return WriteInChunks(data, w.x.write) }
 
 // WriteInChunks passes data to write in chunks, and stops at the first error. write must enforce ChunkTimeout.
 func WriteInChunks(data []byte, write func(chunk []byte) (int, error)) (n int, err error) {
@@ -191,6 +202,9 @@ func (x *Exchange) WriteChunk(data []byte) error {
 
 func (x *Exchange) beginSend() *memory.Transfer {
 	x.releaseSlot()
+	if x.isBatch {
+		return x.conn.BeginSend(&x.body)
+	}
 	x.body.Release()
 	return x.Response.BeginSend(x.conn)
 }

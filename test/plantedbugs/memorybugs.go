@@ -27,35 +27,29 @@ var memoryBugs = []bug{
 		[]edit{{"server/internal/grpcapi", `
 			- if p.sentPageBytes == 0 || authz.MetadataValue(p.ctx, authz.ClientVersionKey) == "" {
 			+ if p.sentPageBytes == 0 || authz.MetadataValue(p.ctx, authz.ClientVersionKey) == "" || BUG {`}}},
-	{"read-txn-reserves-nothing", "Read-only HTTP transactions read any number of values concurrently before they charge them.",
-		testRun{pkg: "test/integration/web", pattern: "^TestReadOnlyTxnReservesMemory$", wantMessage: "got 200 OK .* want the reason overloaded"},
-		[]edit{{"server/gateway/web", `
-			- if values := parsed.MaxValues(); values > 1 {
-			+ if values := parsed.MaxValues(); values > 1 && !(BUG && parsed.IsReadOnly()) {`}}},
-	{"pop-overload-is-final", "An HTTP pop that has released its messages for lack of memory fails with an error that clients do not retry.",
-		testRun{pkg: "test/integration/web", pattern: "^TestPopWithoutMemory$/values", wantMessage: `"answer_lost", want the reason overloaded`},
-		[]edit{{"server/gateway/web", `
-			+ if BUG { return cause }
-			  retryable = memory.ErrOverloaded`}}},
-	{"pop-overload-uses-attempt", "An HTTP pop that has no memory for its messages returns them as failed, which costs them an attempt.",
-		testRun{pkg: "test/integration/web", pattern: "^TestPopWithoutMemory$/values", wantMessage: "got attempt 2, want 1"},
-		[]edit{{"server/gateway/web", `
-			  releases[i] = concurrency.Outcome{ID: m.ID, Action: concurrency.ActionRelease, Alone: m.Alone}
-			+ if BUG { releases[i].Action = concurrency.ActionFail }`}}},
-	{"keyed-pop-overload-is-final", "An HTTP pop with an idempotency key is not retried if the node has no memory, so its messages expire.",
-		testRun{pkg: "test/integration/web", pattern: "^TestKeyedPopWithoutMemory$/values", wantMessage: `"answer_lost", want the reason outcome_unknown`},
-		[]edit{{"server/gateway/web", `
-			+ if BUG && c.idempotent != nil { return cause }
-			  retryable := client.ErrOutcomeUnknown`}}},
-	{"encoded-pop-abandoned", "An HTTP pop whose response exceeds the node's memory only once it is encoded is neither released nor retried.",
-		testRun{pkg: "test/integration/web", pattern: "^Test(Keyed)?PopWithoutMemory$/encoded", wantMessage: `"answer_lost", want the reason`},
-		[]edit{{"server/gateway/web", `
-			+ var isEncoded bool
-			- if err := p.respondWithMessages(messages); err != nil {
-			+ if err := p.respondWithMessages(messages, &isEncoded); err != nil {
-			+ if BUG && isEncoded { return err }`}, {"server/gateway/web", `
-			- func (p *popper) respondWithMessages(messages []concurrency.Message) error {
-			+ func (p *popper) respondWithMessages(messages []concurrency.Message, isEncoded *bool) error {`}, {"server/gateway/web", `
-			+ *isEncoded = true
-			  if p.hasParam("count") {`}}},
+	{"response-exceeds-grant", "A node sends a large response although its client has no memory for it.",
+		testRun{pkg: "test/integration/web", pattern: "^TestReadOnlyTxnReservesMemory$", wantMessage: "want the reason overloaded"},
+		[]edit{{"server/internal/grpcapi", `
+			- func exceedsGrant(bytes int, grant uint32) bool { return grant != 0 && bytes > int(grant) }
+			+ func exceedsGrant(bytes int, grant uint32) bool { return grant != 0 && bytes > int(grant) && !BUG }`}}},
+	{"take-exceeds-grant", "A take moves messages for which its consumer has no memory, so they lose an attempt.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestPopWithoutMemory$", wantMessage: "level 10: got 0 messages, want 2"},
+		[]edit{{"fsm", `
+			- if op.MaxBytes == 0 {
+			+ if op.MaxBytes == 0 || BUG {`}}},
+	{"old-node-gets-small-grant", "A request to a node that may not observe grants does not reserve its largest response.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestPopWithoutMemory$", wantMessage: "level 9: after the rejected pops"},
+		[]edit{{"internal/grant", `
+			- if read.IsUnlimited {
+			+ if read.IsUnlimited && !BUG {`}}},
+	{"withheld-write-is-rejected", "A write that was executed fails as overloaded if there is no memory for its result.",
+		testRun{pkg: "test/integration/sim", pattern: "^TestWithheldResultOfWrite$", wantMessage: "got 503 .* want status 504"},
+		[]edit{{"server/internal/grpcapi", `
+			- if mayHaveExecuted {
+			+ if mayHaveExecuted && !BUG {`}}},
+	{"growers-deadlock", "Responses that hold a part of their memory wait for each other forever.",
+		testRun{pkg: "internal/memory", pattern: "^TestGrowersDoNotDeadlock$", wantMessage: "budget is exhausted"},
+		[]edit{{"internal/memory", `
+			- breaksDeadlock := i == 0 && p.isHeldByGrowers()
+			+ breaksDeadlock := i == 0 && p.isHeldByGrowers() && !BUG`}}},
 }

@@ -83,6 +83,7 @@ type call struct {
 	ticket      kvdpb.Fence  // opKeepAlive only; its token is 0 if the lease need not have a lock
 	reads       []*ShardRead // opReads only
 	approxBytes int          // approximate size in a message
+	bound       kvdpb.Bound  // of its response
 
 	// Identity of a write, assigned when it is first put into a message. One from a SharedSequence is also in write.Attempt.
 	seqSpace *seqSpace
@@ -107,6 +108,7 @@ type response struct {
 	maybeReceived bool         // the node may have received the call despite localErr
 	cause         error        // underlying cause of localErr; may be nil
 	reads         []*kvdpb.ShardReadResult
+	neededBytes   uint32 // see kvdpb.GetResult
 	Result
 
 	sentAt time.Time             // when its message was sent; only for a Trace
@@ -178,6 +180,7 @@ func (c *Cluster) freeCall(cl *call) {
 	cl.seq = 0
 	cl.firstRev = 0
 	cl.write.Attempt = nil
+	cl.bound = kvdpb.Bound{}
 	cl.allowStale = false
 	cl.preferReplica = false
 	cl.isTxnRead = false
@@ -217,6 +220,7 @@ func (cl *call) setPut(key string, value []byte, o *WriteOptions) {
 	cl.put.KeepValue = o.KeepValue
 	cl.put.IfRevision = cl.requiredRevision(o)
 	cl.put.Fences = o.Fences
+	cl.bound = kvdpb.BoundOfWrite(o.ReturnPrev)
 
 	// The node may have to query the shard that owns the lease.
 	cl.mayTakeLong = o.Lease != 0 && slot.OfLease(o.Lease) != slot.Of(k)
@@ -233,6 +237,7 @@ func (cl *call) setDelete(key string, o *WriteOptions) {
 	cl.del.Prev = o.ReturnPrev
 	cl.del.IfRevision = cl.requiredRevision(o)
 	cl.del.Fences = o.Fences
+	cl.bound = kvdpb.BoundOfWrite(o.ReturnPrev)
 	cl.delOp.Delete = &cl.del
 	cl.write.Op = &cl.delOp
 }
@@ -245,6 +250,7 @@ func (cl *call) setTxn(home []byte, req *kvdpb.TxnRequest) error {
 	}
 	cl.del.Key = append([]byte(nil), home...)
 	cl.approxBytes = len(data) + opOverheadBytes
+	cl.bound = kvdpb.BoundOf(req)
 	cl.txnOp.Txn = data
 	cl.write.Op = &cl.txnOp
 	return nil
@@ -270,6 +276,7 @@ func (cl *call) setGet(key string, o *ReadOptions) {
 	cl.get.Revision = o.AtRevision
 	cl.get.Instant = o.Instant
 	cl.get.Unproven = o.SkipLeaderProof
+	cl.bound = kvdpb.BoundOfGet
 	cl.allowStale = o.Stale
 	cl.preferReplica = o.PreferReplica
 	cl.isTxnRead = o.ForTxn

@@ -2,12 +2,14 @@ package cluster
 
 import (
 	"context"
+	"errors"
 	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvd-io/kvd/internal/grant"
 	"github.com/kvd-io/kvd/internal/invariant"
 	"github.com/kvd-io/kvd/internal/notify"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -157,6 +159,10 @@ func (r *Retry) runAlone(rpc attemptFunc) error {
 // runOnLeader calls rpc on the leader of pinned or, if that is nil, of the shard that owns slotID. It retries until rpc
 // succeeds or fails permanently.
 func (r *Retry) runOnLeader(slotID uint16, pinned *Shard, rpc leaderCall) error {
+	g := grant.New(r.Ctx)
+	defer g.End()
+	rpc = withGrant(rpc, g)
+
 	for {
 		sh, rep, err := r.Route(slotID, pinned)
 		if err != nil {
@@ -168,7 +174,17 @@ func (r *Retry) runOnLeader(slotID uint16, pinned *Shard, rpc leaderCall) error 
 			return nil
 		}
 
+		if errors.Is(err, errLacksGrant) {
+			if err := r.awaitMemory(g); err != nil {
+				return err
+			}
+			continue
+		}
+
 		outcome := r.cluster.RPCOutcome(err)
+		if r.needsLargerGrant(g, outcome.NodeErr) {
+			continue
+		}
 		if outcome.NodeErr.GetReason() == kvdpb.Reason_REASON_CONDITION_FAILED {
 			// Errors carry no response header, but this error includes the revision of the conflicting write. Later reads must observe
 			// at least that revision.

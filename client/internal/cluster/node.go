@@ -101,7 +101,7 @@ func (n *Node) newLink() (*link, error) {
 		grpc.WithDisableRetry(), // handled by Retry
 		grpc.WithDisableServiceConfig(),
 		grpc.WithIdleTimeout(0), // handled by closeIfIdle
-		grpc.WithChainUnaryInterceptor(l.countUnary, l.loginUnary),
+		grpc.WithChainUnaryInterceptor(l.grantUnary, l.countUnary, l.loginUnary),
 		grpc.WithChainStreamInterceptor(l.countStream, l.loginStream),
 		grpc.WithInitialWindowSize(streamWindowBytes),
 		grpc.WithInitialConnWindowSize(connWindowBytes),

@@ -461,6 +461,7 @@ func (m *message) copyResult(i int, resp *kvdpb.BatchResponse) {
 		out.KV = r.Kv
 		out.Revision = r.Revision
 		out.Resolved = r.Resolved
+		out.neededBytes = r.NeededBytes
 	}
 
 	out.header = resp.Header

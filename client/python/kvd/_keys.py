@@ -4,7 +4,7 @@ import json
 import re
 from collections.abc import Iterable, Sequence
 from datetime import datetime
-from typing import Any, cast
+from typing import Any
 
 from ._arguments import _OMITTED, Duration, Json, Value, _bytes, _check_deleted_range, _check_raw_write, _distinct_keys
 from ._arguments import _duration_text, _fence_params, _fences, _flag, _guard, _integer, _items, _nonempty, _optional
@@ -12,6 +12,7 @@ from ._arguments import _path, _point_in_time, _text, _txn_item, _without_none
 from ._errors import Error
 from ._request import _Request
 from ._results import KeyValue, Lease, Listing, Lock, Page, TxnResult, _Change, _key_of, _key_value, _names, _previous
+from ._results import _txn_result
 from ._transport import _Transport
 
 _MAX_PAGE = 10_000
@@ -208,7 +209,7 @@ class _KeyCalls(_Calls):
         otherwise: Sequence[Json] = (),
     ) -> TxnResult:
         """Executes one transaction in the format of the HTTP API. Values may be bytes, and durations of any type."""
-        return cast(TxnResult, await self._transport.call("POST", "txn", _txn_body(then, compares, fences, otherwise)))
+        return _txn_result(await self._transport.call("POST", "txn", _txn_body(then, compares, fences, otherwise)))
 
     async def grant_lease(self, ttl: Duration, *, lock: str | None = None) -> str:
         """Returns the ID of a lease, which you must renew. To hold a lock, it must be granted for that lock."""

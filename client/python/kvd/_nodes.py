@@ -44,7 +44,8 @@ class _Nodes:
         _flag("allow_token_in_clear", allow_token_in_clear)
 
         self.addresses = [url.netloc for url in urls]
-        self.headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
+        self.headers = {"Accept": "application/json", "Prefer": "value-once"}
+        self.headers |= {"Authorization": f"Bearer {token}"} if token else {}
         self.current = random.SystemRandom().randrange(len(urls)) if _flag("randomize", randomize) else 0
         self.requires_loopback = [
             url.scheme == "http" and bool(token or url.password) and not allow_token_in_clear for url in urls

@@ -2,6 +2,7 @@
 
 import base64
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypedDict, cast, overload
 
@@ -225,6 +226,24 @@ def _value_of(data: Json) -> bytes:
     if isinstance(data.get("text"), str):
         return cast(bytes, data["text"].encode())
     return base64.b64decode(data.get("value_base64") or "")
+
+
+def _txn_result(response: Json) -> TxnResult:
+    """Callers get these results as they are, so each value needs all its fields."""
+    for result in response.get("results") or ():
+        for part in result.values():
+            if isinstance(part, dict):
+                for kv in (part.get("kv"), part.get("prev"), *(part.get("kvs") or ())):
+                    _add_other_encoding(kv or {})
+    return cast(TxnResult, response)
+
+
+def _add_other_encoding(kv: Json) -> None:
+    if "text" in kv and "value_base64" not in kv:
+        kv["value_base64"] = base64.b64encode(_value_of(kv)).decode()
+    elif "value_base64" in kv and "text" not in kv:
+        with suppress(UnicodeDecodeError):
+            kv["text"] = _value_of(kv).decode()
 
 
 def _key_value(data: Json) -> KeyValue:

@@ -62,11 +62,21 @@ function decodeFields(data) {
     for (const field of Object.values(data))
         decodeFields(field);
     const record = data;
-    const { key_base64, value_base64, number } = record;
+    const { key_base64, value_base64, text, number } = record;
     if (typeof key_base64 === "string")
         record.key ??= keyText(Buffer.from(key_base64, "base64"));
-    if (typeof value_base64 === "string")
-        record.value = Buffer.from(value_base64, "base64");
+    // A response may have a value in only one of its two encodings.
+    if (typeof value_base64 === "string") {
+        const value = Buffer.from(value_base64, "base64");
+        record.value = value;
+        if (text === undefined && (0, node_buffer_1.isUtf8)(value))
+            record.text = value.toString();
+    }
+    else if (typeof text === "string") {
+        const value = Buffer.from(text);
+        record.value = value;
+        record.value_base64 = value.toString("base64");
+    }
     if (typeof number === "string")
         record.number = narrowed(BigInt(number));
 }
@@ -82,14 +92,6 @@ function guardMissingResults(txn) {
             Object.defineProperty(result, kind, { get });
     }
     return txn;
-}
-/** Some responses have a payload in one form only. This adds the others that a message has. */
-function completePayload(record) {
-    if (record.value)
-        return;
-    const value = Buffer.from(record.text ?? "");
-    record.value = value;
-    record.value_base64 = value.toString("base64");
 }
 const MAX_RETRY_AFTER_MS = 60_000; // so that a wrong header or clock cannot stall a worker
 /**
@@ -1517,7 +1519,8 @@ class Cluster {
         const certificates = tls === undefined ? undefined : toTls(tls);
         if (tls && urls.some((url) => url.startsWith("http:")))
             throw new TypeError("tls requires https:// endpoints");
-        const headers = { Accept: "application/json", ...(bearer ? { Authorization: `Bearer ${bearer}` } : {}) };
+        const login = bearer ? { Authorization: `Bearer ${bearer}` } : {};
+        const headers = { Accept: "application/json", Prefer: "value-once", ...login };
         const agent = tls && new https.Agent({ ...certificates, keepAlive: true, timeout: IDLE_CONNECTION_MS });
         const peersOf = (index) => this.endpoints.filter((_, other) => other !== index);
         const shared = { headers, agent, allowTokenInClear, membership: this.#membership };
@@ -1859,7 +1862,6 @@ async function popBatch(cluster, queue, params, scope) {
     }
     const { messages, waited_ms = 0 } = response;
     for (const message of messages) {
-        completePayload(message);
         if (response.queue)
             message.queue = response.queue;
     }
@@ -3149,11 +3151,7 @@ function toJobInfo(stored) {
         return undefined;
     if (!("since" in stored))
         throw new KvdError("unsupported", "the node reports only the state of a job: upgrade it");
-    const job = stored;
-    completePayload(job);
-    if (job.next)
-        completePayload(job.next);
-    return job;
+    return stored;
 }
 async function readLockState(cluster, name, scope) {
     const call = { method: "GET", route: toRoute("locks", name) };

@@ -67,7 +67,8 @@ export class Cluster {
     const certificates = tls === undefined ? undefined : toTls(tls);
     if (tls && urls.some((url) => url.startsWith("http:"))) throw new TypeError("tls requires https:// endpoints");
 
-    const headers = { Accept: "application/json", ...(bearer ? { Authorization: `Bearer ${bearer}` } : {}) };
+    const login: Record<string, string> = bearer ? { Authorization: `Bearer ${bearer}` } : {};
+    const headers = { Accept: "application/json", Prefer: "value-once", ...login };
     const agent = tls && new https.Agent({ ...certificates, keepAlive: true, timeout: IDLE_CONNECTION_MS });
     const peersOf = (index: number) => this.endpoints.filter((_, other) => other !== index);
     const shared = { headers, agent, allowTokenInClear, membership: this.#membership };

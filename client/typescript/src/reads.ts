@@ -3,7 +3,6 @@
 import { encodeTxn, toJobName, toRoute } from "./arguments.js";
 import type { Cluster } from "./cluster.js";
 import { ignoring, KvdError } from "./errors.js";
-import { completePayload } from "./responses.js";
 import type { Scope } from "./scope.js";
 import type { JobInfo, JobState, KeyValue, Listing, Params, TxnResult } from "./types.js";
 
@@ -100,8 +99,5 @@ export function toJobInfo(stored: StoredJob): JobInfo | undefined {
   if (stored.state === "none") return undefined;
   if (!("since" in stored)) throw new KvdError("unsupported", "the node reports only the state of a job: upgrade it");
 
-  const job = stored as JobInfo;
-  completePayload(job);
-  if (job.next) completePayload(job.next);
-  return job;
+  return stored as JobInfo;
 }

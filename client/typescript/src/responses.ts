@@ -1,5 +1,6 @@
 // Converts the JSON of the HTTP API to results.
 
+import { isUtf8 } from "node:buffer";
 import { KvdError } from "./errors.js";
 import { keyText } from "./keys.js";
 import type { TxnResult } from "./types.js";
@@ -24,9 +25,18 @@ function decodeFields(data: unknown): void {
   for (const field of Object.values(data)) decodeFields(field);
 
   const record = data as Record<string, unknown>;
-  const { key_base64, value_base64, number } = record;
+  const { key_base64, value_base64, text, number } = record;
   if (typeof key_base64 === "string") record.key ??= keyText(Buffer.from(key_base64, "base64"));
-  if (typeof value_base64 === "string") record.value = Buffer.from(value_base64, "base64");
+  // A response may have a value in only one of its two encodings.
+  if (typeof value_base64 === "string") {
+    const value = Buffer.from(value_base64, "base64");
+    record.value = value;
+    if (text === undefined && isUtf8(value)) record.text = value.toString();
+  } else if (typeof text === "string") {
+    const value = Buffer.from(text);
+    record.value = value;
+    record.value_base64 = value.toString("base64");
+  }
   if (typeof number === "string") record.number = narrowed(BigInt(number));
 }
 
@@ -40,12 +50,4 @@ export function guardMissingResults(txn: TxnResult): TxnResult {
     for (const kind of ["get", "put", "delete", "range", "increment"]) Object.defineProperty(result, kind, { get });
   }
   return txn;
-}
-
-/** Some responses have a payload in one form only. This adds the others that a message has. */
-export function completePayload(record: { text?: string; value?: Uint8Array; value_base64?: string }): void {
-  if (record.value) return;
-  const value = Buffer.from(record.text ?? "");
-  record.value = value;
-  record.value_base64 = value.toString("base64");
 }

@@ -7,7 +7,6 @@ import { RENEW_AFTER, renewalSilenceMs } from "./claim.js";
 import { type Call, type Cluster, MAX_SILENT_WAIT_MS } from "./cluster.js";
 import { hasReason, ignoring, KvdError } from "./errors.js";
 import { KeyedWrite } from "./idempotency.js";
-import { completePayload } from "./responses.js";
 import { Scope } from "./scope.js";
 import type { Delivered, Lock, LockOptions, Message, Params, PopOptions } from "./types.js";
 
@@ -164,7 +163,6 @@ export async function popBatch(
 
   const { messages, waited_ms = 0 } = response;
   for (const message of messages) {
-    completePayload(message);
     if (response.queue) message.queue = response.queue;
   }
   return {

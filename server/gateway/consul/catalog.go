@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"github.com/kvd-io/kvd/client"
-	"github.com/kvd-io/kvd/server/gateway"
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
 )
 
@@ -280,9 +279,6 @@ func (c *call) wholeCatalog(snap snapshot) *catalog {
 	return cat
 }
 
-// maxRecordsPerRead bounds the records that a request holds before it has charged them.
-const maxRecordsPerRead = 64
-
 // nodeCatalog reads the catalog node with its services and checks. It takes their keys from the directory, so it has to
 // read them at the revision of the directory.
 func (c *call) nodeCatalog(name string) (*catalog, error) {
@@ -306,21 +302,12 @@ func (c *call) nodeCatalog(name string) (*catalog, error) {
 		keys = append(keys, key, key+aliveSuffix)
 	}
 
-	var kvs []client.KeyValue
-	for part := range slices.Chunk(keys, maxRecordsPerRead) {
-		res, err := c.client.GetMany(c.ctx, part, client.AtRevision(revision))
-		if err != nil {
-			return nil, err
-		}
-		for _, kv := range res.KVs {
-			if err := c.responseWriter.Response.Add(keyCopies * gateway.SizeOf(&kv)); err != nil {
-				return nil, err
-			}
-			kvs = append(kvs, kv)
-		}
+	found, err := c.client.Internal().GetEach(c.ctx, keys, revision, func(string) bool { return true })
+	if err != nil {
+		return nil, err
 	}
 
-	slices.SortFunc(kvs, func(a, b client.KeyValue) int { return strings.Compare(a.Key, b.Key) })
+	kvs := slices.SortedFunc(maps.Values(found), func(a, b client.KeyValue) int { return strings.Compare(a.Key, b.Key) })
 	c.setIndex(index.Revision)
 	return c.keyLayout.decodeCatalog(kvs), nil
 }

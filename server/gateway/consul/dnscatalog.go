@@ -68,7 +68,8 @@ func (p publicCatalog) Service(ctx context.Context, name, tag string) ([]dns.Ins
 	defer release(false /* rejected */)
 
 	response := p.memory.NewResponse("dns")
-	defer response.Release()
+	defer response.Close()
+	ctx = response.Bind(ctx)
 	var current snapshot
 	err = response.Collect(ctx, func() (err error) {
 		serviceKeys := prefixSpan(p.keyLayout.servicePrefix(name))

@@ -90,7 +90,7 @@ func (c *call) getKeys() (any, error) {
 	case err != nil || e == nil:
 		return nil, errOrNotFound(err)
 	case c.params.Has("raw"):
-		if err := c.responseWriter.ChargeEncoded(e.Value); err != nil {
+		if err := c.responseWriter.Charge(len(e.Value)); err != nil {
 			return nil, err
 		}
 		h := c.responseWriter.Header()

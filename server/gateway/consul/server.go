@@ -42,7 +42,7 @@ const (
 )
 
 const (
-	// maxCalls bounds the requests that execute concurrently, because a response is charged only once it has been read.
+	// maxCalls bounds the requests that execute concurrently, because the smallest responses are not charged.
 	// Others queue. No host can use all slots.
 	maxCalls = 256
 	// callTimeout bounds a request. A blocking query gets its wait time on top.

@@ -88,7 +88,7 @@ func (s *Server) serveJSON(w http.ResponseWriter, r *http.Request) {
 	}
 
 	exchange := s.memory.NewExchange(w, r, nil /* slots */)
-	defer exchange.Release()
+	defer exchange.Close()
 	if err := s.executeJSON(exchange, r, m); err != nil {
 		writeError(w, err)
 	}

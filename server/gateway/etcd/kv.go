@@ -48,6 +48,7 @@ func (s *kvServer) Put(ctx context.Context, req *etcdpb.PutRequest) (*etcdpb.Put
 	opts := []client.PutOption{client.WithLease(lease), client.AllowReserved()}
 	if req.PrevKv {
 		opts = append(opts, client.WithPrev())
+		ctx = responseOf(ctx).Bind(ctx)
 	}
 
 	res, err := c.Put(ctx, s.keyspace.storedKey(req.Key), req.Value, opts...)

@@ -157,7 +157,7 @@ func (s *Server) keysOfLease(ctx context.Context, c *client.Client, info *client
 	response := responseOf(ctx)
 	err = response.Collect(ctx, func() error {
 		var found [][]byte
-		for kv, err := range c.Range(ctx, client.Prefix(clientPrefix), client.KeysOnly()) {
+		for kv, err := range c.Range(response.Bind(ctx), client.Prefix(clientPrefix), client.KeysOnly()) {
 			if err != nil {
 				return err
 			}

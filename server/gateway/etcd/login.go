@@ -106,7 +106,7 @@ func (v *callState) mapLoginError(err error) error {
 func (v *callState) release() {
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.response.Release()
+	v.response.Close()
 	if v.releaseClient != nil {
 		v.releaseClient(v.loginRejected)
 	}

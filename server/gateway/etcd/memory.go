@@ -25,14 +25,16 @@ type responseMemory struct {
 
 func (s *Server) newCallState(ctx context.Context) *callState {
 	caller := credentialsOf(ctx, tokenOf(ctx))
-	response := responseMemory{
-		Response: s.memory.NewResponse(share.HostOf(caller.Addr)),
-		copies:   grpcCopies,
+	state := &callState{
+		server:   s,
+		caller:   caller,
+		response: responseMemory{Response: s.memory.NewResponse(share.HostOf(caller.Addr)), copies: grpcCopies},
 	}
 	if ctx.Value(http.ServerContextKey) != nil {
-		response.copies = jsonCopies
+		state.response.copies = jsonCopies
 	}
-	return &callState{server: s, caller: caller, response: response}
+	state.response.SetCopies(state.response.copies)
+	return state
 }
 
 // authenticate checks a client's credentials before its large request is read.
@@ -74,8 +76,8 @@ func (r *responseMemory) addKey(kv *client.KeyValue) error {
 	return r.Add(r.copies * gateway.SizeOf(kv))
 }
 
-// addResults charges the results of a transaction. A transaction that has written cannot be retried, so its results may
-// overdraw the budget.
+// addResults charges the results of a transaction, which its grant has covered. A transaction that has written cannot be retried,
+// so its results may overdraw the budget.
 func (r *responseMemory) addResults(results []client.OpResult, hasWritten bool) error {
 	bytes := gateway.SizeOfResults(results)
 	if hasWritten {

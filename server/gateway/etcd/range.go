@@ -23,7 +23,7 @@ import (
 //     last.
 //   - etcd's Count ignores the limit, so the keys after a page must be counted too: see remainingCounts.
 //
-// Each key is charged to the node's memory budget as it arrives. If memory runs short, Response.Collect waits for more and
+// Each key that is kept is added to the response's memory. If that runs short, Response.Collect waits for more and
 // runs the read again, so read and readKeys must be safe to repeat.
 
 const (
@@ -55,7 +55,7 @@ func (s *kvServer) newRangeReader(ctx context.Context, req *etcdpb.RangeRequest)
 
 	r := &rangeReader{
 		kvServer: s,
-		ctx:      ctx,
+		ctx:      responseOf(ctx).Bind(ctx),
 		client:   c,
 		req:      req,
 		response: responseOf(ctx),
@@ -86,7 +86,7 @@ func (s *kvServer) Range(ctx context.Context, req *etcdpb.RangeRequest) (*etcdpb
 
 	var resp *etcdpb.RangeResponse
 	err = r.response.Collect(ctx, func() error {
-		return s.readSlots.run(ctx, stateOf(ctx).caller.Addr, func() (err error) {
+		return s.readSlots.run(ctx, stateOf(ctx).caller.Addr, &r.response.Response, func() (err error) {
 			resp, err = r.read()
 			return err
 		})

@@ -3,8 +3,10 @@ package etcd
 import (
 	"context"
 	"hash/maphash"
+	"sync"
 
 	"github.com/kvd-io/kvd/internal/admission"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 const (
@@ -29,12 +31,15 @@ func newReadSlots(meter *admission.Meter) *readSlots {
 	return s
 }
 
-// run waits for a free slot for the connection with remote address addr, and then calls read.
-func (s *readSlots) run(ctx context.Context, addr string, read func() error) error {
+// run waits for a free slot for the connection with remote address addr, and then calls read. If that waits for the memory of its
+// response, it gives the slot up.
+func (s *readSlots) run(ctx context.Context, addr string, response *gateway.Response, read func() error) error {
 	bucket := s.buckets[maphash.String(s.seed, addr)%readSlotBuckets]
 	if !admission.Send(ctx, s.meter, admission.EtcdReads, bucket, struct{}{}) {
 		return ctx.Err()
 	}
-	defer func() { <-bucket }()
+	release := sync.OnceFunc(func() { <-bucket })
+	defer release()
+	response.OnWait(release)
 	return read()
 }

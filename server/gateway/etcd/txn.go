@@ -78,7 +78,7 @@ func (s *Server) executeTxn(ctx context.Context, c *client.Client, req *etcdpb.T
 	if err := s.setStoredLeaseIDs(ctx, c, req); err != nil {
 		return nil, toEtcdError(err)
 	}
-	resp, err := s.executeCheckedTxn(ctx, c, req)
+	resp, err := s.executeCheckedTxn(responseOf(ctx).Bind(ctx), c, req)
 	if err != nil {
 		return nil, err
 	}

@@ -10,6 +10,8 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/internal/jsonapi/internalkeys"
+	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // searchTimeout bounds the time that one request spends searching. The client can continue with the page token.
@@ -79,6 +81,9 @@ func (c *call) readDirectory(ctx context.Context, keys *client.Readable, limit i
 			page.NextToken = cursorToken(found[limit-1].Name)
 			break
 		}
+		if err := c.Response.Add(kvdpb.ItemBytes + len(e.Name)); err != nil {
+			return nil, err
+		}
 		found = append(found, e)
 	}
 
@@ -129,6 +134,9 @@ func (c *call) searchKeys(ctx context.Context, limit int) error {
 		}
 		out.Searched++
 		if strings.HasPrefix(kv.Key, prefix) && strings.Contains(kv.Key[len(prefix):], text) {
+			if err := c.Response.Add(gateway.SizeOf(&kv)); err != nil {
+				return err
+			}
 			found = append(found, client.Entry{Name: kv.Key})
 		}
 

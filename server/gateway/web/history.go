@@ -27,31 +27,23 @@ func showHistory(ctx context.Context, c *call) error {
 		history = c.client.Internal().HistoryBefore(ctx, c.resourceName, before)
 	}
 
-	if err := c.Response.Add(historyReadBytes); err != nil {
-		return err
-	}
 	var versions []client.KeyVersion
 	var summary jsonapi.History
-	var size pageSize
+	size := 0
 	for v, err := range history {
 		if err != nil {
 			return err
 		}
-		if uint64(len(versions)) == limit || size.total >= maxPageBytes {
+		if uint64(len(versions)) == limit || size >= maxPageBytes {
 			summary.More = true
 			summary.NextToken = strconv.FormatUint(versions[len(versions)-1].ModRevision, 10)
 			break
 		}
 
-		if err := c.Response.Add(size.add(gateway.SizeOf(&v.KeyValue))); err != nil {
-			return err
-		}
+		size += gateway.SizeOf(&v.KeyValue)
 		versions = append(versions, v)
 	}
-	hasValueField := c.hasValueField()
-	convert := func(v client.KeyVersion) jsonapi.Version { return withValueField(hasValueField, jsonapi.NewVersion(v)) }
+	form := c.keyForm()
+	convert := func(v client.KeyVersion) jsonapi.Version { return jsonapi.NewVersion(v, form) }
 	return streamList(c, "versions", versions, size, convert, summary)
 }
-
-// historyReadBytes is reserved for the versions that the next request to the shard returns.
-const historyReadBytes = 1 << 20

@@ -13,7 +13,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/jsonapi"
-	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // The ETag of a key is its mod revision, so HTTP's conditional headers provide compare-and-swap for writes:
@@ -84,9 +83,6 @@ func getKey(ctx context.Context, c *call) error {
 	if !res.Found {
 		return fmt.Errorf("get %q: %w", c.resourceName, client.ErrNotFound)
 	}
-	if err := c.Response.Add(len(res.KV.Value)); err != nil {
-		return err
-	}
 
 	c.Header().Set("ETag", formatETag(res.KV.ModRevision))
 	if matchesETag(c.request.Header.Get(ifNoneMatch), res.KV.ModRevision) {
@@ -96,16 +92,16 @@ func getKey(ctx context.Context, c *call) error {
 	}
 
 	if strings.Contains(c.request.Header.Get("Accept"), "application/json") {
-		if err := c.chargeValues(len(res.KV.Value)); err != nil {
-			return err
-		}
-		out := jsonapi.NewKeyValue(res.KV, true /* withValue */)
+		out := jsonapi.NewKeyValue(res.KV, true /* withValue */, c.keyForm())
 		if c.hasParam("stale") {
 			out.StalenessMS = jsonapi.MillisecondsPtr(res.Staleness)
 		}
-		return c.respond(withValueField(c.hasValueField(), &out))
+		return c.respond(out)
 	}
 
+	if err := c.Charge(len(res.KV.Value)); err != nil {
+		return err
+	}
 	contentType := "application/octet-stream"
 	if utf8.Valid(res.KV.Value) {
 		contentType = "text/plain; charset=utf-8"
@@ -293,16 +289,16 @@ func (c *call) put(write func(...client.PutOption) (client.PutResult, error)) er
 		res = client.PutResult{Revision: outcome.Revision, Prev: outcome.Prev}
 	}
 
-	if err := c.chargeValues(gateway.SizeOf(res.Prev)); err != nil {
-		return err
-	}
 	c.Header().Set("ETag", formatETag(res.Revision))
 	return c.respond(jsonapi.PutResponse{Revision: res.Revision, Prev: c.prevKeyValue(res.Prev)})
 }
 
 // prevKeyValue converts the version that a write has replaced, which may be nil.
 func (c *call) prevKeyValue(prev *client.KeyValue) *jsonapi.KeyValue {
-	return withValueField(prev != nil && c.hasValueField(), jsonapi.PrevKeyValue(prev))
+	if prev == nil {
+		return nil
+	}
+	return jsonapi.PrevKeyValue(prev, c.keyForm())
 }
 
 // resolveOutcomeTimeout bounds the attempt to determine the outcome of a write whose response was lost.
@@ -359,9 +355,6 @@ func deleteKey(ctx context.Context, c *call) error {
 		res = client.DeleteResult{Deleted: outcome.Deleted, Revision: outcome.Revision, Prev: outcome.Prev}
 	}
 
-	if err := c.chargeValues(gateway.SizeOf(res.Prev)); err != nil {
-		return err
-	}
 	return c.respond(jsonapi.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: c.prevKeyValue(res.Prev)})
 }
 

@@ -70,13 +70,6 @@ func showLease(ctx context.Context, c *call, id uint64) error {
 	if err != nil {
 		return err
 	}
-	bytes := 0
-	for _, name := range slices.Concat(part.Keys, part.Locks) {
-		bytes += len(name)
-	}
-	if err := c.chargeValues(bytes); err != nil {
-		return err
-	}
 
 	out := leaseDetails{
 		LeaseDetails: jsonapi.LeaseDetails{

@@ -10,9 +10,6 @@ import (
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// listedLeaseBytes is the memory for each lease of a page: its message, its LeaseInfo, and a share of the next batches.
-const listedLeaseBytes = 512
-
 // listLeases responds with a page of leases. Without parameters, it streams all pages as one response.
 func listLeases(ctx context.Context, c *call) error {
 	limit, err := c.uintParam("limit", maxPageSize)
@@ -26,9 +23,6 @@ func listLeases(ctx context.Context, c *call) error {
 	isPaged := c.hasParam("limit") || c.hasParam("token") || c.hasParam("contains")
 	count := cmp.Or(int(limit), defaultPageSize)
 
-	if err := c.Response.Set(count * listedLeaseBytes); err != nil {
-		return err
-	}
 	if c.textParam("contains") != "" {
 		return c.searchLeases(ctx, after, count)
 	}
@@ -64,6 +58,8 @@ func (c *call) streamLeases(ctx context.Context, page client.LeasePage) (err err
 		if page.Next == 0 {
 			return array.End("}\n")
 		}
+
+		c.Response.Release()
 
 		// The timeout applies to each page, because the time for all of them depends on how fast the caller reads.
 		pageCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), c.timeout)

@@ -10,15 +10,12 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/grant"
 	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
-// The keys of a lease may be in any shard, so a search reads each lease separately. It reads concurrentLeaseReads at a time, and
-// reserves leaseSearchBytes for them and for the page that lists them.
-const (
-	concurrentLeaseReads = 8
-	leaseSearchBytes     = 1<<20 + defaultPageSize*listedLeaseBytes
-)
+// The keys of a lease may be in any shard, so a search reads each lease separately. It reads concurrentLeaseReads at a time.
+const concurrentLeaseReads = 8
 
 // leaseMatches is a page of the leases that a search has found.
 type leaseMatches struct {
@@ -29,9 +26,6 @@ type leaseMatches struct {
 // searchLeases responds with up to limit leases that match ?contains=. It examines one page of leases, or as many as
 // searchTimeout allows.
 func (c *call) searchLeases(ctx context.Context, after uint64, limit int) error {
-	if err := c.Reserve(ctx, leaseSearchBytes); err != nil {
-		return err
-	}
 	page, err := c.client.LeasePage(ctx, after, defaultPageSize)
 	if err != nil {
 		return err
@@ -87,7 +81,11 @@ func (c *call) matchLeases(ctx context.Context, leases []client.LeaseInfo) ([]bo
 
 // leaseHasName reports whether any key or lock of a lease matches.
 func (c *call) leaseHasName(ctx context.Context, id uint64, matches func(name string) bool) (bool, error) {
+	ctx, memory := grant.NewScope(ctx)
+	defer memory.DropAll()
+
 	for at := new(leaseCursor); at != nil; {
+		memory.DropAll()
 		part, err := c.readLeasePart(ctx, id, *at)
 		if errors.Is(err, client.ErrLeaseNotFound) {
 			return false, nil // it has expired since it was listed

@@ -4,90 +4,32 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/jsonapi"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
-// The state of a lock has a few bytes, or up to 4 MiB if its tickets carry values, and a node sends it without waiting for
-// memory. Reserving for the largest state would make all reads of locks wait behind large requests. Instead, concurrent
-// requests share what they learn: the first one reads alone, and the others reserve the size that it has found.
-
-// lockReads has what concurrent reads of locks share. The zero value is ready for use.
-type lockReads struct {
-	stateSizes sharedValues[lockPageKey, *knownSize]
-	listSizes  sharedValues[gateway.Login, *knownSize] // a list depends on the caller's permissions
-	waits      sharedValues[holderWaitKey, *holderWait]
-}
-
-// lockPageKey identifies the tickets of a lock whose tokens are greater than after.
-type lockPageKey struct {
-	lock  string
-	after uint64
-}
-
-// knownSize is the memory that the latest of several equal reads has needed.
-type knownSize struct {
-	bytes atomic.Int64  // 0 until a read has succeeded
-	turn  chan struct{} // has capacity 1, and is full while a request reads without knowing the size
-}
-
-func newKnownSize() *knownSize { return &knownSize{turn: make(chan struct{}, 1)} }
-
-// reserveAndRead charges the known size, and then calls read, which returns the current one. It has to run in Collect.
-func (s *knownSize) reserveAndRead(ctx context.Context, response *gateway.Response, read func() (bytes int, err error)) error {
-	if s.bytes.Load() == 0 {
-		select {
-		case s.turn <- struct{}{}:
-		case <-ctx.Done():
-			return ctx.Err()
-		}
-		if s.bytes.Load() == 0 {
-			defer func() { <-s.turn }()
-		} else {
-			<-s.turn
-		}
-	}
-
-	if err := response.Add(int(s.bytes.Load())); err != nil {
+func listLocks(ctx context.Context, c *call) error {
+	size := 0
+	locks, err := c.client.Internal().LocksWithQuota(ctx, func(l *client.LockState) error {
+		bytes := sizeOfLock(l)
+		size += bytes
+		return c.Response.Add(bytes) // a list has no pages, so this rejects one that can never fit
+	})
+	if err != nil {
 		return err
 	}
-	response.Restart()
-	bytes, err := read()
-	if err == nil {
-		s.bytes.Store(int64(max(bytes, 1)))
-	}
-	return err
+	form := c.messageForm()
+	return streamList(c, "locks", locks, size, func(l client.LockState) jsonapi.Lock { return jsonapi.NewListedLock(l, form) }, struct{}{})
 }
-
-func listLocks(ctx context.Context, c *call) error {
-	known, leave := c.lockReads.listSizes.join(c.credentials, newKnownSize)
-	defer leave()
-
-	return c.Collect(ctx, func() error {
-		var size pageSize
-		var locks []client.LockState
-		err := known.reserveAndRead(ctx, &c.Response, func() (_ int, err error) {
-			locks, err = c.client.Internal().LocksWithQuota(ctx, func(l *client.LockState) error { return c.Response.Add(size.add(sizeOfLock(l))) })
-			return min(size.streamingBytes(), c.memory.Responses.Max()), err
-		})
-		if err != nil {
-			return err
-		}
-		return streamList(c, "locks", locks, size, jsonapi.NewListedLock, struct{}{})
-	})
-}
-
-// listedTicketBytes is the memory for each ticket of a lock, without its owner and value.
-const listedTicketBytes = 128
 
 func sizeOfLock(l *client.LockState) int {
 	bytes := len(l.Name)
 	for _, ticket := range l.Queue {
-		bytes += listedTicketBytes + len(ticket.Owner) + len(ticket.Value)
+		bytes += kvdpb.ItemBytes + len(ticket.Owner) + len(ticket.Value)
 	}
 	return bytes
 }
@@ -114,41 +56,23 @@ func showLock(ctx context.Context, c *call) error {
 	}
 
 	// Read even after a wait, which also ends without news if this node is partitioned.
-	return c.withLockState(ctx, after, func(state client.LockState) error {
-		state.Name = c.resourceName
-		return c.respond(withValueField(c.hasValueField(), jsonapi.NewLock(&state)))
-	})
-}
-
-// withLockState reads the state of the request's lock, and passes it to use once there is memory to encode it.
-func (c *call) withLockState(ctx context.Context, after uint64, use func(client.LockState) error) error {
-	known, leave := c.lockReads.stateSizes.join(lockPageKey{c.resourceName, after}, newKnownSize)
-	defer leave()
-
 	return c.Collect(ctx, func() error {
-		var state client.LockState
-		err := known.reserveAndRead(ctx, &c.Response, func() (_ int, err error) {
-			state, err = c.client.Internal().LockStateAfter(ctx, c.resourceName, after)
-			return c.encodingBytes(sizeOfLock(&state)), err
-		})
+		state, err := c.client.Internal().LockStateAfter(ctx, c.resourceName, after)
 		if err != nil {
 			return err
 		}
-		if err := c.Response.Set(c.encodingBytes(sizeOfLock(&state))); err != nil {
-			return err
-		}
-		return use(state)
+		state.Name = c.resourceName
+		return c.respond(jsonapi.NewLock(&state, c.keyForm()))
 	})
 }
 
-// lockState returns the state of the request's lock. Its memory stays charged until the request responds.
-func (c *call) lockState(ctx context.Context) (state client.LockState, err error) {
-	err = c.withLockState(ctx, 0 /* after */, func(current client.LockState) error {
-		state = current
-		return nil
-	})
-	return state, err
+// lockState returns the state of the request's lock.
+func (c *call) lockState(ctx context.Context) (client.LockState, error) {
+	return c.client.Internal().LockStateAfter(ctx, c.resourceName, 0 /* after */)
 }
+
+// holderWaits has the waits that requests share.
+type holderWaits = sharedValues[holderWaitKey, *holderWait]
 
 type holderWaitKey struct {
 	credentials gateway.Login
@@ -174,7 +98,7 @@ func (c *call) awaitOtherHolder(known uint64, wait time.Duration) error {
 		return err
 	}
 	defer endWait()
-	shared, leave := c.lockReads.waits.join(holderWaitKey{c.credentials, c.resourceName, known}, newHolderWait)
+	shared, leave := c.holderWaits.join(holderWaitKey{c.credentials, c.resourceName, known}, newHolderWait)
 	defer leave()
 
 	select {

@@ -11,6 +11,9 @@ info:
     A parameter, condition or body that an operation does not support is rejected with 400. The query parameter "job" can
     also be spelled "name".
 
+    A response has a value in value_base64, and in text too if it is UTF-8. With the header "Prefer: value-once", it has only
+    the shorter of these two fields, even where a schema below requires the other.
+
     Every write accepts an Idempotency-Key header, which makes it safe to retry on any node for up to 10 minutes. The
     manual's page "Other languages" lists the exceptions.
 servers: [{url: /v1}]

@@ -10,14 +10,8 @@ import (
 	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
-const (
-	// maxBulkBody leaves 200 bytes for each ID, with its quotes and indentation.
-	maxBulkBody = 200 * jsonapi.MaxBulkIDs
-	// bulkBytes is the memory for the IDs of a bulk operation, a page of keys, and a batch.
-	bulkBytes = 8 << 20
-	// bulkRetryBytes adds the payloads that a retry reads.
-	bulkRetryBytes = bulkBytes + client.MaxTxnBytes
-)
+// maxBulkBody leaves 200 bytes for each ID, with its quotes and indentation.
+const maxBulkBody = 200 * jsonapi.MaxBulkIDs
 
 // cancelOptions returns the options in the parameters of a cancel.
 func (c *call) cancelOptions() ([]concurrency.CancelOption, error) {
@@ -51,9 +45,6 @@ func cancelJobOrMessages(ctx context.Context, c *call, q *concurrency.Queue, id 
 	if req.UpToRevision != nil {
 		opts = append(opts, concurrency.CancelUpTo(*req.UpToRevision))
 	}
-	if err := c.Reserve(ctx, min(bulkBytes, c.memory.Responses.Max())); err != nil {
-		return err
-	}
 
 	res, err := q.CancelMany(c.once(ctx), req.IDs, opts...)
 	if err != nil {
@@ -63,24 +54,22 @@ func cancelJobOrMessages(ctx context.Context, c *call, q *concurrency.Queue, id 
 }
 
 func retryDeadLetters(ctx context.Context, c *call, q *concurrency.Queue, _ string) error {
-	return c.endDeadLetters(ctx, q.RetryDeadLetters, bulkRetryBytes, "retried")
+	return c.endDeadLetters(ctx, q.RetryDeadLetters, "retried")
 }
 
 func dropDeadLetters(ctx context.Context, c *call, q *concurrency.Queue, _ string) error {
-	return c.endDeadLetters(ctx, q.DropDeadLetters, bulkBytes, "deleted")
+	return c.endDeadLetters(ctx, q.DropDeadLetters, "deleted")
 }
 
 func (c *call) endDeadLetters(
-	ctx context.Context, end func(context.Context, concurrency.DeadSet) (concurrency.DeadResult, error), memory int, verb string,
+	ctx context.Context, end func(context.Context, concurrency.DeadSet) (concurrency.DeadResult, error), verb string,
 ) error {
 	req, err := jsonapi.ParseBulkRequest(c.body)
 	if err != nil {
 		return badRequest(`invalid body: %v: send {"ids": [ID, ...]} or {"all": true}`, err)
 	}
-	if err := c.Reserve(ctx, min(memory, c.memory.Responses.Max())); err != nil {
-		return err
-	}
 
+	c.Response.SetCopies(rewriteCopies)
 	res, err := end(c.once(ctx), concurrency.DeadSet(req))
 	if err != nil {
 		return partialError(err, res.Count, verb)

@@ -42,16 +42,17 @@ type foundMessage struct {
 // messageConverter returns the conversion that ?preview= selects.
 func (c *call) messageConverter() (func(concurrency.ListedMessage) listedMessage, error) {
 	maxBytes, err := c.uintParam("preview", client.MaxValueSize)
+	form := c.messageForm()
 	if !c.hasParam("preview") {
 		return func(m concurrency.ListedMessage) listedMessage {
-			return listedMessage{ListedMessage: jsonapi.NewListedMessage(m)}
+			return listedMessage{ListedMessage: jsonapi.NewListedMessage(m, form)}
 		}, nil
 	}
-	return func(m concurrency.ListedMessage) listedMessage { return previewOf(m, int(maxBytes)) }, err
+	return func(m concurrency.ListedMessage) listedMessage { return previewOf(m, int(maxBytes), form) }, err
 }
 
 // previewOf truncates the value of a message. The result has a text exactly if the whole value is one.
-func previewOf(m concurrency.ListedMessage, maxBytes int) listedMessage {
+func previewOf(m concurrency.ListedMessage, maxBytes int, form jsonapi.ValueForm) listedMessage {
 	size, isText := len(m.Value), utf8.Valid(m.Value)
 	end := min(size, maxBytes)
 	for isText && end < size && !utf8.RuneStart(m.Value[end]) {
@@ -59,7 +60,8 @@ func previewOf(m concurrency.ListedMessage, maxBytes int) listedMessage {
 	}
 	m.Value = m.Value[:end]
 
-	out := listedMessage{ListedMessage: jsonapi.NewListedMessage(m), Size: &size}
+	form.Once = false
+	out := listedMessage{ListedMessage: jsonapi.NewListedMessage(m, form), Size: &size}
 	if !isText {
 		out.Text = nil
 	}
@@ -83,23 +85,19 @@ func listMessages(state concurrency.MessageState) queueHandler {
 			count = searchedMessages
 		}
 
-		// List reads one more message than it returns.
-		if err := c.Response.Set(min((count+1)*client.MaxValueSize, scanBytes)); err != nil {
-			return err
-		}
 		page, err := q.List(ctx, state, count, c.textParam("token"))
 		if err != nil {
 			return err
 		}
 
 		var summary messageSummary
-		var size pageSize
+		size := 0
 		for _, m := range page.Messages {
-			size.add(listedMessageBytes + len(m.Value) + len(m.Name) + len(m.Reason) + len(m.Worker) + len(m.FailedBy))
+			size += listedMessageBytes + len(m.Value) + len(m.Name) + len(m.Reason) + len(m.Worker) + len(m.FailedBy)
 		}
 		if text != "" {
 			summary.Looked = len(page.Messages)
-			summary.LookedBytes = size.total
+			summary.LookedBytes = size
 			page = filterMessages(page, text, wanted)
 		}
 		summary.Messages = jsonapi.Messages{More: page.NextToken != "", NextToken: page.NextToken, Revision: page.Revision}
@@ -130,14 +128,9 @@ func showMessage(ctx context.Context, c *call, q *concurrency.Queue, id string) 
 	if err != nil {
 		return err
 	}
-	return c.Collect(ctx, func() error {
-		m, err := q.Find(ctx, id)
-		if err != nil {
-			return err
-		}
-		if err := c.chargeValues(len(m.Value)); err != nil {
-			return err
-		}
-		return c.respond(foundMessage{listedMessage: convert(m.ListedMessage), State: m.State, NextRevision: m.NextRevision})
-	})
+	m, err := q.Find(ctx, id)
+	if err != nil {
+		return err
+	}
+	return c.respond(foundMessage{listedMessage: convert(m.ListedMessage), State: m.State, NextRevision: m.NextRevision})
 }

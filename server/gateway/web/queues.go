@@ -1,20 +1,16 @@
 package web
 
 import (
-	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"math"
 	"net/http"
 	"net/url"
 	"strings"
 	"time"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/internal/jsonapi"
-	"github.com/kvd-io/kvd/internal/memory"
 )
 
 // A queue name is a single path segment, so a '/' in it must be sent as %2F. The queue routes therefore parse the escaped
@@ -105,14 +101,12 @@ func (c *call) respondWithID(id string, err error) error {
 	return c.respond(jsonapi.MessageID{ID: id})
 }
 
-// rewriteBytes is the memory for moving the largest message: as it was read, and encoded for its write.
-const rewriteBytes = 2 * client.MaxValueSize
+// rewriteCopies is how often a request has the messages that it moves: as they were read, and encoded for their write.
+const rewriteCopies = 2
 
 // rewriteMessage calls move, which reads a message and keeps it until it has been written to another key.
 func (c *call) rewriteMessage(ctx context.Context, q *concurrency.Queue, move func(context.Context) error) error {
-	if err := c.Reserve(ctx, rewriteBytes); err != nil {
-		return err
-	}
+	c.Response.SetCopies(rewriteCopies)
 	return c.moveMessageOnce(ctx, q, move)
 }
 
@@ -218,50 +212,45 @@ func popMessages(ctx context.Context, c *call, q *concurrency.Queue, _ string) e
 		return err
 	}
 
-	if err := p.respondWithMessages(messages); err != nil {
-		return c.abandonPop(ctx, q, messages, err)
+	if err := c.request.Context().Err(); err != nil {
+		c.abandonPop(ctx, q, messages)
+		return err
 	}
+	p.respondWithMessages(messages)
 	return nil
 }
 
-// respondWithMessages fails only before it has sent anything.
-func (p *popper) respondWithMessages(messages []concurrency.Message) error {
-	size := 0
-	for _, m := range messages {
-		size += len(m.Value) + len(m.Name) + len(m.Reason)
-	}
-	if err := cmp.Or(p.request.Context().Err(), p.chargeValues(size)); err != nil {
-		return err
-	}
+// respondWithMessages cannot fail, because the memory of the messages was granted before they were taken.
+func (p *popper) respondWithMessages(messages []concurrency.Message) {
+	var body []byte
 	if p.hasParam("count") {
-		deliveries := jsonapi.NewDeliveries(messages, p.waited)
+		deliveries := jsonapi.NewDeliveries(messages, p.waited, p.messageForm())
 		if dead, _ := p.boolParam("dead"); dead { // withQueue has checked it
 			deliveries.Queue = p.queue.Name()
 		}
-		return p.respond(deliveries)
+		body = encodeJSON(deliveries)
+	} else {
+		body = encodeJSON(jsonapi.NewMessage(&messages[0], p.messageForm()))
 	}
-	return p.respond(jsonapi.NewMessage(&messages[0]))
+	p.Response.Force(p.memoryOf(body))
+	p.sendCharged(http.StatusOK, body)
 }
 
-// abandonPop returns the error for a pop whose messages cannot be sent, because its caller has gone or the node has no memory. That
-// error invites a retry, so that the messages do not lose an attempt.
-func (c *call) abandonPop(ctx context.Context, q *concurrency.Queue, messages []concurrency.Message, cause error) error {
-	retryable := client.ErrOutcomeUnknown // a retry with the idempotency key gets the same messages
-	if c.idempotent == nil {
-		releases := make([]concurrency.Outcome, len(messages))
-		for i, m := range messages {
-			releases[i] = concurrency.Outcome{ID: m.ID, Action: concurrency.ActionRelease, Alone: m.Alone}
-		}
-		if _, err := q.Settle(context.WithoutCancel(ctx), releases...); err != nil {
-			return cause
-		}
-		retryable = memory.ErrOverloaded
+// abandonPop releases the messages of a pop whose caller has gone, so that they do not lose an attempt. With an idempotency key, a retry
+// gets them instead.
+func (c *call) abandonPop(ctx context.Context, q *concurrency.Queue, messages []concurrency.Message) {
+	if c.idempotent != nil {
+		return
+	}
+	releases := make([]concurrency.Outcome, len(messages))
+	for i, m := range messages {
+		releases[i] = concurrency.Outcome{ID: m.ID, Action: concurrency.ActionRelease, Alone: m.Alone}
 	}
 
-	if !errors.Is(cause, client.ErrAnswerLost) {
-		return cause
-	}
-	return fmt.Errorf("%w: the node has no memory for the messages", retryable)
+	c.Response.Release() // the messages are read again
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), defaultTimeout)
+	defer cancel()
+	_, _ = q.Settle(ctx, releases...) // otherwise they return after their visibility timeout
 }
 
 func pauseQueue(ctx context.Context, c *call, q *concurrency.Queue, _ string) error {

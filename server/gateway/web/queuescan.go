@@ -22,8 +22,6 @@ const (
 	// A read has keysPerScannedQueue keys for each queue that the previous one has found, so it is short among large queues.
 	keysPerScannedQueue = 32
 	maxScannedKeys      = 1024
-	// queueScanBytes is the memory for the keys of a read, and for the queues of a response.
-	queueScanBytes = 4 << 20
 )
 
 // queueScan measures the queues that the caller may read.

@@ -112,9 +112,6 @@ func (c *call) searchQueues(ctx context.Context, limit int) (err error) {
 			return err
 		}
 	}
-	if err := c.Response.Set(queueScanBytes); err != nil {
-		return err
-	}
 
 	var out queueMatches
 	var page []rankedQueue

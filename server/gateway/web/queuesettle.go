@@ -3,7 +3,6 @@ package web
 import (
 	"context"
 
-	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/internal/jsonapi"
 )
@@ -21,16 +20,11 @@ func settleMessages(ctx context.Context, c *call, q *concurrency.Queue, _ string
 		return badRequest("%v", err)
 	}
 
-	moves := 0
-	for _, o := range outcomes {
-		if o.Action == concurrency.ActionFail || o.Action == concurrency.ActionRelease {
-			moves++
-		}
-	}
-	if err := c.Reserve(ctx, min(moves*rewriteBytes, client.MaxTxnBytes)); err != nil {
+	if err := c.AcquireSlot(ctx); err != nil {
 		return err
 	}
 
+	c.Response.SetCopies(rewriteCopies)
 	missing, err := q.Settle(c.once(ctx), outcomes...)
 	if err != nil {
 		return err

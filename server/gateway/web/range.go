@@ -7,7 +7,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/jsonapi"
-	"github.com/kvd-io/kvd/proto/limits"
 	"github.com/kvd-io/kvd/server/gateway"
 )
 
@@ -17,12 +16,6 @@ const (
 	maxPageSize     = 10_000
 	// maxPageBytes is the total value size at which a list of versions is cut short, as in client.RangePage.
 	maxPageBytes = 8 << 20
-	// scanBytes is reserved for a large range with values: for a page, and for what the client prefetches.
-	scanBytes = 2 * maxPageBytes
-	// shardScanBytes is reserved per shard at first. The reservation grows once the page exceeds half of this size.
-	shardScanBytes = 1 << 20
-	// viewCopies is the memory for a value that is converted to JSON, as a multiple of its size: it appears in base64 and as text, each with a copy.
-	viewCopies = 4
 )
 
 // selectParams select a range of keys.
@@ -112,8 +105,6 @@ func listKeys(ctx context.Context, c *call) error {
 	}
 	if keysOnly {
 		opts = append(opts, client.KeysOnly())
-	} else {
-		opts = append(opts, c.scanQuota(int(limit)))
 	}
 
 	page, err := c.client.RangePage(ctx, opts...)
@@ -123,35 +114,18 @@ func listKeys(ctx context.Context, c *call) error {
 	return c.streamPage(page, !keysOnly)
 }
 
-// scanQuota returns the option that reserves the memory for a page of at most limit values.
-func (c *call) scanQuota(limit int) client.RangeOption {
-	reserved := 0
-	return client.PageQuota(func(shards, bytes int) error {
-		want := min(shards*shardScanBytes, c.memory.Responses.Max())
-		if bytes > shardScanBytes/2 {
-			maxValues := min(scanBytes/limits.MaxSpaceValueBytes, limit)
-			want = max(want, maxValues*limits.MaxSpaceValueBytes)
-		}
-		growth := want - reserved
-		reserved = want
-		return c.Response.Add(growth)
-	})
-}
-
 // streamPage sends a jsonapi.Page, and encodes one key at a time.
 func (c *call) streamPage(page client.Page, withValues bool) error {
-	var size pageSize
+	size := 0
 	for i := range page.KVs {
-		size.add(gateway.SizeOf(&page.KVs[i]))
+		size += gateway.SizeOf(&page.KVs[i])
 	}
 	summary := jsonapi.Page{Count: uint64(len(page.KVs)), Revision: page.Revision, NextToken: page.NextToken}
 	if c.hasParam("stale") {
 		summary.StalenessMS = jsonapi.MillisecondsPtr(page.Staleness)
 	}
-	hasValueField := c.hasValueField()
-	convert := func(kv client.KeyValue) jsonapi.KeyValue {
-		return *withValueField(hasValueField, new(jsonapi.NewKeyValue(kv, withValues)))
-	}
+	form := c.keyForm()
+	convert := func(kv client.KeyValue) jsonapi.KeyValue { return jsonapi.NewKeyValue(kv, withValues, form) }
 	return streamList(c, "kvs", page.KVs, size, convert, summary)
 }
 

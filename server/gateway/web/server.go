@@ -26,7 +26,7 @@ import (
 )
 
 const (
-	// maxCalls bounds the requests that execute concurrently, because a response is charged only once it has been read.
+	// maxCalls bounds the requests that execute concurrently, because the smallest responses are not charged.
 	// Others queue. No host can use all slots.
 	maxCalls = 256
 	// defaultTimeout is for calls without ?timeout=, and maxTimeout bounds all others.
@@ -56,15 +56,15 @@ type Config struct {
 
 // Server handles requests below /v1/ and /ui/.
 type Server struct {
-	cfg        Config
-	pages      http.Handler
-	clients    *gateway.ClientPool
-	callSlots  *share.Pool
-	memory     *gateway.Memory
-	metrics    gateway.Recorder
-	consumers  sharedValues[string, *consumerLine] // by queue prefix
-	lockReads  lockReads
-	inProgress notify.ActiveCount // in-flight requests, excluding watches
+	cfg         Config
+	pages       http.Handler
+	clients     *gateway.ClientPool
+	callSlots   *share.Pool
+	memory      *gateway.Memory
+	metrics     gateway.Recorder
+	consumers   sharedValues[string, *consumerLine] // by queue prefix
+	holderWaits holderWaits
+	inProgress  notify.ActiveCount // in-flight requests, excluding watches
 
 	stopCtx context.Context //nolint:containedctx // canceled to terminate watches and blocking requests
 	stop    context.CancelFunc
@@ -139,22 +139,19 @@ const dashboardHeader = "Kvd-Dashboard"
 
 // serve admits, authenticates and executes a request. It returns an error only if no response has been sent.
 func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, name string) error {
-	slots := s.callSlots
-	if route.isLongLived {
-		slots = nil
-	}
+	exchange := s.exchangeFor(w, r, route)
+	defer exchange.Close()
 	c := &call{
-		Exchange:     s.memory.NewExchange(w, r, slots),
+		Exchange:     exchange,
 		server:       s,
 		memory:       s.memory,
 		consumers:    &s.consumers,
-		lockReads:    &s.lockReads,
+		holderWaits:  &s.holderWaits,
 		node:         s.cfg.Node,
 		issuer:       s.cfg.KeyIssuer,
-		request:      r,
+		request:      r.WithContext(exchange.Response.Bind(r.Context())),
 		resourceName: name,
 	}
-	defer c.Release()
 	if err := c.parseParams(route); err != nil {
 		return err
 	}
@@ -230,6 +227,16 @@ func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, nam
 		c.offerNextKey()
 	}
 	return err
+}
+
+func (s *Server) exchangeFor(w http.ResponseWriter, r *http.Request, route *route) *gateway.Exchange {
+	if batched, ok := w.(*batchedResponse); ok {
+		return batched.exchange
+	}
+	if route.isLongLived {
+		return s.memory.NewExchange(w, r, nil /* slots */)
+	}
+	return s.memory.NewExchange(w, r, s.callSlots)
 }
 
 // execute reads the body, and runs the route within the limits for memory and concurrency.

@@ -12,14 +12,11 @@ import (
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/internal/memory"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // maxTxnBody bounds a transaction in JSON: its values are a third longer in base64.
 const maxTxnBody = 2 * client.MaxTxnBytes
-
-// maxReservedValues bounds the reservation for the results of a transaction. Reserving for the largest response would leave room
-// for only one on a small node.
-const maxReservedValues = 4
 
 // parseTxn parses the body, which has the format of 'kvctl txn -f'.
 func (c *call) parseTxn(ctx context.Context) (parsed *jsonapi.Txn, txn concurrency.JobTxn, err error) {
@@ -63,36 +60,24 @@ func executeTxn(ctx context.Context, c *call) error {
 		return badRequest("malformed latch: pass the value that was returned when it was acquired")
 	}
 
-	// The reservation limits how many results arrive at once, before they can be charged.
-	if values := parsed.MaxValues(); values > 1 {
-		if err := c.Reserve(ctx, min(values, maxReservedValues)*client.MaxValueSize); err != nil {
-			return err
-		}
+	res, err := txn.Commit(c.once(ctx), c.client)
+	if err != nil {
+		return err
 	}
-	return c.Collect(ctx, func() error {
-		res, err := txn.Commit(c.once(ctx), c.client)
-		if err != nil {
-			return err
-		}
 
-		// A transaction that only reads can drop its results, and run again once there is memory for them. One that writes cannot.
-		charge := c.Response.Overdraw
-		if parsed.IsReadOnly() {
-			charge = c.Response.Set
-		}
-		size := sizeOfResults(res.Results)
-		if size.total > memory.SmallBytes {
-			if err := charge(size.streamingBytes()); err != nil {
-				return err
-			}
-			c.streamTxnResult(res.TxnResult, parsed.Executed(res), c.hasValueField())
-			return nil
-		}
-		if err := charge(c.encodingBytes(size.total)); err != nil {
-			return err
-		}
-		return c.respond(withValueField(c.hasValueField(), jsonapi.NewTxnResult(res.TxnResult, parsed.Executed(res))))
-	})
+	var form jsonapi.ValueForm
+	size := gateway.SizeOfResults(res.Results)
+	if size > 0 {
+		form = c.keyForm()
+	}
+	if size <= memory.SmallBytes {
+		return c.respond(jsonapi.NewTxnResult(res.TxnResult, parsed.Executed(res), form))
+	}
+	if err := c.Charge(size); err != nil {
+		return err
+	}
+	c.streamTxnResult(res.TxnResult, parsed.Executed(res), form)
+	return nil
 }
 
 type latchResponse struct {

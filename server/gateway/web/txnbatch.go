@@ -9,12 +9,12 @@ import (
 	"net/http"
 	"net/url"
 	"runtime"
-	"slices"
 	"strings"
 
 	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/internal/stack"
 	"github.com/kvd-io/kvd/internal/textfile"
+	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // A batch only carries requests for POST /v1/txn. The server handles each as if it had arrived by itself, with its own permissions,
@@ -25,8 +25,6 @@ const (
 	txnBatchPath    = "txn-batch"
 	maxBatchedTxns  = 128
 	maxTxnBatchBody = 256 << 10
-	// batchedTxnBytes is the memory of a transaction that has no connection of its own: its goroutine, request and response.
-	batchedTxnBytes = 24 << 10
 )
 
 // batchedTxn is a request in a batch. Its body is a string, because a retry has to send the same bytes.
@@ -43,7 +41,8 @@ type batchedResponse struct {
 	Body    string `json:"body"`
 	NextKey string `json:"next_idempotency_key,omitempty"`
 
-	header http.Header
+	header   http.Header
+	exchange *gateway.Exchange
 }
 
 func (r *batchedResponse) Header() http.Header { return r.header }
@@ -71,26 +70,41 @@ func executeTxnBatch(ctx context.Context, c *call) error {
 		return badRequest("invalid batch: %v", err)
 	}
 
-	// The transactions need the slot and the memory that the batch has.
-	_, endWait, err := c.beginWait(ctx, c.timeout, 2*len(c.body)+len(txns)*batchedTxnBytes)
-	if err != nil {
+	bodies := make([]string, len(txns))
+	for i, txn := range txns {
+		bodies[i] = txn.Body
+	}
+	c.body = nil
+	if err := c.ReserveBatch(ctx, bodies); err != nil {
 		return err
 	}
-	defer endWait()
 
 	finished := make(chan *batchedResponse, len(txns))
-	for i, txn := range txns {
-		go func() {
-			stack.Grow()
-			response := &batchedResponse{Index: i, header: make(http.Header)}
-			c.server.ServeHTTP(response, c.newTxnRequest(txn))
-			finished <- response
-		}()
-	}
+	go c.startTxns(ctx, txns, finished)
 	if !c.streamResponses(finished, len(txns)) {
 		return errBatchFailed
 	}
 	return nil
+}
+
+// startTxns starts each transaction once it has a slot, and sends all responses to finished.
+func (c *call) startTxns(ctx context.Context, txns []batchedTxn, finished chan<- *batchedResponse) {
+	for i, txn := range txns {
+		request := c.newTxnRequest(txn)
+		response := &batchedResponse{Index: i, header: make(http.Header)}
+		response.exchange = c.memory.NewInBatch(c.Exchange, response, request)
+		if err := response.exchange.AcquireSlot(ctx); err != nil {
+			writeError(response, request, err)
+			finished <- response
+			continue
+		}
+
+		go func() {
+			stack.Grow()
+			c.server.ServeHTTP(response, request)
+			finished <- response
+		}()
+	}
 }
 
 func parseTxnBatch(body []byte) ([]batchedTxn, error) {
@@ -150,13 +164,12 @@ func (c *call) streamResponses(finished <-chan *batchedResponse, count int) (any
 	return anySucceeded
 }
 
-// checkBatchable rejects a transaction in a batch that returns keys, because the batch has no memory for them.
+// checkBatchable rejects a transaction in a batch that returns keys, because a batch holds each response until it is sent.
 func (c *call) checkBatchable(txn *jsonapi.Txn) error {
 	if _, isBatched := c.ResponseWriter.(*batchedResponse); !isBatched {
 		return nil
 	}
-	isRange := func(op jsonapi.Op) bool { return op.Range != nil }
-	if txn.MaxValues() > 0 || slices.ContainsFunc(txn.Then, isRange) || slices.ContainsFunc(txn.Else, isRange) {
+	if txn.ReturnsKeys() {
 		return badRequest("a transaction in a batch cannot have get, range or prev: send it to /v1/txn")
 	}
 	return nil

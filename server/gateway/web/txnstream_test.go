@@ -29,9 +29,9 @@ func TestStreamedTxnResult(t *testing.T) {
 	request := httptest.NewRequestWithContext(t.Context(), http.MethodPost, "/v1/txn", http.NoBody)
 	c := &call{Exchange: gateway.NewMemory(nil /* budget */, "http").NewExchange(recorder, request, nil /* slots */)}
 	defer c.Release()
-	c.streamTxnResult(res, ops, false /* hasValueField */)
+	c.streamTxnResult(res, ops, jsonapi.ValueForm{Defer: c.values.add})
 
-	if got, want := recorder.Body.String(), string(encodeJSON(jsonapi.NewTxnResult(res, ops))); got != want {
+	if got, want := recorder.Body.String(), string(encodeJSON(jsonapi.NewTxnResult(res, ops, jsonapi.ValueForm{}))); got != want {
 		t.Errorf("got %s, want %s", got, want)
 	}
 }

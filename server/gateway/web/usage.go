@@ -48,9 +48,6 @@ func showUsage(ctx context.Context, c *call) error {
 		return err
 	}
 
-	if err := c.Response.Add(scanBytes); err != nil {
-		return err
-	}
 	keys, err := c.client.Internal().Readable(ctx)
 	if err != nil {
 		return err

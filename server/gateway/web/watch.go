@@ -2,7 +2,6 @@ package web
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"net/http"
 	"slices"
@@ -35,6 +34,7 @@ func streamChanges(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
+	c.values.out = c
 	stream := &eventStream{w: c, control: http.NewResponseController(c.ResponseWriter)}
 	stream.from, stream.initial, err = c.watchStart()
 	if err != nil {
@@ -71,11 +71,7 @@ func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) er
 	c := s.w
 	start := client.FromRevision(s.from)
 	if s.initial {
-		// The initial keys cannot be resumed, so their memory is reserved in advance.
 		start = client.Initial()
-		if err := c.Response.Add(scanBytes); err != nil {
-			return err
-		}
 	}
 
 	for update, err := range c.client.Watch(ctx, append(slices.Clip(opts), start)...) {
@@ -90,7 +86,7 @@ func (s *eventStream) forward(ctx context.Context, opts []client.WatchOption) er
 			s.from = update.Events[0].KV.ModRevision
 			s.initial = false
 			// A client cannot page a watch, so no update is too large.
-			size := min(viewCopies*gateway.SizeOfEvents(update.Events), c.memory.Responses.Max())
+			size := min(c.values.memoryFor(gateway.SizeOfEvents(update.Events)), c.memory.Responses.Max())
 			if err := c.Response.Set(size); err != nil {
 				return err
 			}
@@ -223,15 +219,16 @@ func (s *eventStream) sendStart(first client.Update) error {
 // sendUpdate sends an update. Only the last change of each revision has an ID, because a browser that reconnects after
 // it continues with the next revision.
 func (s *eventStream) sendUpdate(u client.Update) error {
-	hasValueField := s.w.hasValueField()
+	defer s.w.values.reset() // an idle watch keeps no buffer
+	form := s.w.keyForm()
 	for i, e := range u.Events {
 		id := ""
 		endsRevision := i+1 == len(u.Events) || u.Events[i+1].KV.ModRevision != e.KV.ModRevision
 		if !u.Initial && endsRevision {
 			id = strconv.FormatUint(e.KV.ModRevision, 10)
 		}
-		event := withValueField(hasValueField, jsonapi.NewEvent(e, u.Initial))
-		if err := s.send(id, event.Type, event); err != nil {
+		event := jsonapi.NewEvent(e, u.Initial, form)
+		if err := s.write(id, event.Type, event); err != nil {
 			return err
 		}
 	}
@@ -242,17 +239,20 @@ func (s *eventStream) sendUpdate(u client.Update) error {
 		id := strconv.FormatUint(u.Revision, 10)
 		return s.send(id, "progress", jsonapi.Progress{Type: "progress", Revision: u.Revision})
 	}
-	return nil
+	return s.w.values.flush()
 }
 
 func (s *eventStream) send(id, kind string, data any) error {
-	text, err := json.Marshal(data)
-	if err != nil {
+	if err := s.write(id, kind, data); err != nil {
 		return err
 	}
+	return s.w.values.flush()
+}
+
+func (s *eventStream) write(id, kind string, data any) error {
 	if id != "" {
 		id = "id: " + id + "\n"
 	}
-	_, err = fmt.Fprintf(s.w, "%sevent: %s\ndata: %s\n\n", id, kind, text)
+	_, err := fmt.Fprintf(&s.w.values, "%sevent: %s\ndata: %s\n", id, kind, encodeJSON(data)) // the JSON ends with a newline
 	return err
 }

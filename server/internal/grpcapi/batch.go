@@ -275,6 +275,7 @@ func (b *batchStream) handle(ctx context.Context, req *kvdpb.BatchRequest, limit
 	b.metrics.observeBatch(ctx, req, resp, elapsed)
 	b.slowCalls.logIfSlow(active, resp.Header, elapsed)
 	b.auditor.logBatch(ctx, req, resp, start)
+	withholdLargeResults(req.Writes, resp.Writes)
 
 	b.responses <- queuedResponse{message: resp, memory: b.conn.Adopt(&limit.reservation)}
 	if b.writerDone.Load() {

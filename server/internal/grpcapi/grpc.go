@@ -30,7 +30,7 @@ const (
 
 // newGRPCServer returns the server for the client port. credentials are nil if the port has no TLS.
 func newGRPCServer(s *service, calls *inFlightCalls, credentials credentials.TransportCredentials) *grpc.Server {
-	unary := []grpc.UnaryServerInterceptor{calls.interceptUnary, s.metrics.interceptUnary}
+	unary := []grpc.UnaryServerInterceptor{calls.interceptUnary, withholdLargeResponse, s.metrics.interceptUnary}
 	stream := []grpc.StreamServerInterceptor{calls.interceptStream, s.metrics.interceptStream}
 	if a := s.auditor; a != nil {
 		unary = append(unary, a.interceptUnary)

@@ -148,6 +148,7 @@ type pager struct {
 	count          uint64             // keys that were read or counted
 	reservation    memory.Reservation // memory for the page that was read but not yet sent
 	sentPageBytes  int                // size of the last page sent, or 0 before the first
+	sentBytes      int                // memory of all keys sent; see fitIntoGrant
 }
 
 // sendKeys sends each page in a message of its own.
@@ -167,10 +168,13 @@ func (p *pager) sendKeys() error {
 				Kvs:      keyValues(p.ctx, p.ttlsOf(p.replica), page.Versions),
 				More:     last && page.More,
 			}
+			p.fitIntoGrant(resp, last)
+			isDone := last || resp.NeededBytes != 0
+
 			// Send charges the encoded page.
 			p.sentPageBytes = p.reservation.Bytes()
 			p.reservation.Release()
-			if err := p.stream.Send(resp); err != nil || last {
+			if err := p.stream.Send(resp); err != nil || isDone {
 				return err
 			}
 		}

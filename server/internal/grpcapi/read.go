@@ -273,6 +273,10 @@ func (m *message) executeGet(op *kvdpb.GetOp, res *kvdpb.GetResult) {
 		} else {
 			kv, err = m.getAtRevision(m.ctx, r, op, op.GetRevision(), r.Store().LayoutRevision())
 		}
+		if bytes := kv.MemoryBytes(); exceedsGrant(bytes, op.GetGrant()) {
+			res.NeededBytes = uint32(bytes)
+			return nil, 0, err
+		}
 		return kv, keyValueBytes(kv), err
 	})
 

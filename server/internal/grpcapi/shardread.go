@@ -343,6 +343,10 @@ func (s *shardReader) read(ctx context.Context, op *kvdpb.ShardRead, slots *slot
 		} else {
 			page, err = firstPageReader{s.service, s.replica.Store()}.Range(ctx, opts)
 		}
+		if bytes := memoryOfVersions(page.Versions); exceedsGrant(bytes, op.Header.GetGrant()) {
+			res.NeededBytes = uint32(bytes)
+			page.Versions = nil
+		}
 		return page, pageBytes(page) + len(res.FirstChange), err
 	})
 	res.Kvs = keyValues(ctx, s.ttlsOf(s.replica), page.Versions)
@@ -350,7 +354,7 @@ func (s *shardReader) read(ctx context.Context, op *kvdpb.ShardRead, slots *slot
 
 	// A longer range is counted when its stream begins.
 	complete := !page.More || uint64(page.Count) == op.Limit
-	if err == nil && len(op.Keys) == 0 && complete {
+	if err == nil && len(op.Keys) == 0 && complete && res.NeededBytes == 0 {
 		s.allShards.count(s.replica, "range", op.Start, op.End)
 	}
 	return err

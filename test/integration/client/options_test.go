@@ -63,11 +63,10 @@ var options = map[string]option{
 	"To":              derived(func(s *optionScene) client.SelectOption { return client.To(s.dir + "a") }),
 	"IncludeReserved": fixed(client.IncludeReserved()).after((*optionScene).selectReserved),
 
-	"Limit":     fixed(client.Limit(1)),
-	"Reverse":   fixed(client.Reverse()),
-	"KeysOnly":  fixed(client.KeysOnly()),
-	"Info":      derived(func(s *optionScene) client.RangeOption { return client.Info(&s.info) }),
-	"PageQuota": fixed(client.PageQuota(func(int, int) error { return client.ErrOverloaded })),
+	"Limit":    fixed(client.Limit(1)),
+	"Reverse":  fixed(client.Reverse()),
+	"KeysOnly": fixed(client.KeysOnly()),
+	"Info":     derived(func(s *optionScene) client.RangeOption { return client.Info(&s.info) }),
 	"PageToken": derived(func(s *optionScene) client.RangeOption {
 		return client.PageToken(must(s.cl.RangePage(s.ctx, client.Prefix(s.dir), client.Limit(1))).NextToken)
 	}),

@@ -149,7 +149,7 @@ func TestMessageFilter(t *testing.T) {
 	if m := previews[0]; *m.Text != "a" || m.Size != 4 {
 		t.Errorf("got the preview %q of %d bytes, want a and 4", *m.Text, m.Size)
 	}
-	if m := previews[1]; m.Text != nil || m.ValueBase64 != "YWI=" {
+	if m := previews[1]; m.Text != nil || *m.ValueBase64 != "YWI=" {
 		t.Errorf("got the preview %+v of a binary value, want two bytes and no text", m)
 	}
 

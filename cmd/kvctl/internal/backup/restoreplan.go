@@ -31,7 +31,7 @@ func (p *restorePlan) add(key string, kind keyChange) error {
 		if p.keys == 1 {
 			separator = "{\"keys\":[\n"
 		}
-		kv := jsonapi.NewKeyValue(client.KeyValue{Key: key}, false /* withValue */)
+		kv := jsonapi.NewKeyValue(client.KeyValue{Key: key}, false /* withValue */, jsonapi.AllFields)
 		line, err := cli.MarshalJSON(plannedKey{kv.Key, kv.KeyBase64, change})
 		if err == nil {
 			_, err = fmt.Fprintf(p.Stdout, "%s%s", separator, line)

@@ -31,7 +31,7 @@ func newLockList(a *cli.App) *cobra.Command {
 					_, err := fmt.Fprintln(a.Stdout, "no lock is held")
 					return err
 				}
-				err = printLocks(a, jsonapi.NewLocks(locks).WithValueField(), locks)
+				err = printLocks(a, jsonapi.NewLocks(locks, jsonapi.AllFields), locks)
 				for _, l := range locks {
 					err = errors.Join(err, noteTruncation(a, l, l.Holding))
 				}
@@ -66,7 +66,7 @@ func newLockShow(a *cli.App) *cobra.Command {
 
 				state.Name = args[0]
 				if len(state.Queue) > 0 || a.Output == cli.OutputJSON {
-					if err := printLocks(a, jsonapi.NewLock(&state).WithValueField(), []client.LockState{state}); err != nil {
+					if err := printLocks(a, jsonapi.NewLock(&state, jsonapi.AllFields), []client.LockState{state}); err != nil {
 						return err
 					}
 				}

@@ -163,7 +163,7 @@ func runForMessage(ctx context.Context, a *cli.App, c *client.Client, q *concurr
 func printMessage(a *cli.App, m *concurrency.Message) error {
 	headers := []string{"ID", "ATTEMPTS", "PRIORITY", "VALUE", "NAME", "REASON"}
 	cells := []any{m.ID, m.Attempts, m.Priority, cli.FormatCell(string(m.Value)), cli.FormatCell(m.Name), cli.FormatCell(m.Reason)}
-	return a.PrintRow(jsonapi.NewMessage(m).WithValueField(), headers, cells, fmt.Sprintf("%s\t%s", m.ID, m.Value))
+	return a.PrintRow(jsonapi.NewMessage(m, jsonapi.AllFields), headers, cells, fmt.Sprintf("%s\t%s", m.ID, m.Value))
 }
 
 func newQueueAck(a *cli.App) *cobra.Command {

@@ -149,7 +149,7 @@ func (l *messageListing) run(a *cli.App, cmd *cobra.Command, name string) error 
 }
 
 func (l *messageListing) print(a *cli.App, page concurrency.MessagePage) error {
-	out := jsonapi.NewMessages(page).WithValueField()
+	out := jsonapi.NewMessages(page, jsonapi.AllFields)
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(out)
 	}

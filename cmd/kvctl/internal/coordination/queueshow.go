@@ -42,7 +42,7 @@ func newQueueShow(a *cli.App) *cobra.Command {
 }
 
 func printJob(a *cli.App, info *concurrency.JobInfo) error {
-	job := jsonapi.NewJob(*info)
+	job := jsonapi.NewJob(*info, jsonapi.AllFields)
 	if a.Output == cli.OutputJSON {
 		return a.PrintJSON(job)
 	}

@@ -248,7 +248,7 @@ func delFolder(ctx context.Context, c *client.Client, name string, contents []cl
 func printDel(a *cli.App, res client.DeleteResult, withPrev bool) error {
 	switch {
 	case a.Output == cli.OutputJSON:
-		return a.PrintJSON(jsonapi.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: jsonapi.PrevKeyValue(res.Prev).WithValueField()})
+		return a.PrintJSON(jsonapi.DeleteResponse{Deleted: res.Deleted, Revision: res.Revision, Prev: jsonapi.PrevKeyValue(res.Prev, jsonapi.AllFields)})
 	case a.Output == cli.OutputTable:
 		return printWriteTable(a, []string{"DELETED", "REVISION"}, []any{res.Deleted, res.Revision}, withPrev, res.Prev)
 	case withPrev:

@@ -68,11 +68,11 @@ func printGetStaleness(a *cli.App, res client.GetResult, stale bool) {
 func printGet(a *cli.App, res client.GetResult, stale bool) error {
 	switch a.Output {
 	case cli.OutputJSON:
-		out := jsonapi.NewKeyValue(res.KV, true /* withValue */)
+		out := jsonapi.NewKeyValue(res.KV, true /* withValue */, jsonapi.AllFields)
 		if stale {
 			out.StalenessMS = jsonapi.MillisecondsPtr(res.Staleness)
 		}
-		return a.PrintJSON(out.WithValueField())
+		return a.PrintJSON(out)
 	case cli.OutputTable:
 		t := a.NewTable(keyHeaders(true /* withValue */)...)
 		t.AddRow(keyCells(res.KV, true /* withValue */)...)

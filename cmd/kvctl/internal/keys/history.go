@@ -52,7 +52,7 @@ func history(ctx context.Context, a *cli.App, c *client.Client, space *keyspace,
 		}
 
 		v.KeyValue = space.plain(v.KeyValue)
-		version := jsonapi.NewVersion(v).WithValueField()
+		version := jsonapi.NewVersion(v, jsonapi.AllFields)
 		versions = append(versions, version)
 		if a.Output == cli.OutputText {
 			if err := printVersion(a, v, version.Type); err != nil {

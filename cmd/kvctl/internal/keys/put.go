@@ -129,7 +129,7 @@ func put(a *cli.App, cmd *cobra.Command, key string, value []byte, f putFlags) e
 func printPut(a *cli.App, res client.PutResult, withPrev bool) error {
 	switch {
 	case a.Output == cli.OutputJSON:
-		return a.PrintJSON(jsonapi.PutResponse{Revision: res.Revision, Prev: jsonapi.PrevKeyValue(res.Prev).WithValueField()})
+		return a.PrintJSON(jsonapi.PutResponse{Revision: res.Revision, Prev: jsonapi.PrevKeyValue(res.Prev, jsonapi.AllFields)})
 	case a.Output == cli.OutputTable:
 		return printWriteTable(a, []string{"REVISION"}, []any{res.Revision}, withPrev, res.Prev)
 	case withPrev:

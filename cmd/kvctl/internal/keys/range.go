@@ -339,7 +339,7 @@ func (w *rangeWriter) addJSON(kv client.KeyValue) error {
 	}
 
 	// Scripts edit the value in this output and pass it to 'kvctl import', so it must appear only once.
-	object := new(jsonapi.NewKeyValue(kv, !w.flags.keysOnly)).WithValueField()
+	object := jsonapi.NewKeyValue(kv, !w.flags.keysOnly, jsonapi.AllFields)
 	object.ValueBase64 = nil
 	line, err := cli.MarshalJSON(object)
 	if err != nil {

@@ -97,7 +97,7 @@ func showTTL(a *cli.App, cmd *cobra.Command, key string) error {
 
 		switch a.Output {
 		case cli.OutputJSON:
-			return a.PrintJSON(jsonapi.NewKeyValue(kv, false /* withValue */))
+			return a.PrintJSON(jsonapi.NewKeyValue(kv, false /* withValue */, jsonapi.AllFields))
 		case cli.OutputTable:
 			t := a.NewTable(keyHeaders(false /* withValue */)...)
 			t.AddRow(keyCells(kv, false /* withValue */)...)

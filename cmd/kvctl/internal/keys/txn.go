@@ -128,7 +128,7 @@ func runTxn(a *cli.App, cmd *cobra.Command, spec *jsonapi.Txn, fences fenceFlags
 		ops := spec.Executed(res)
 		if a.Output != cli.OutputJSON {
 			printTxn(a, res.TxnResult, ops)
-		} else if err := a.PrintJSON(jsonapi.NewTxnResult(res.TxnResult, ops).WithValueField()); err != nil {
+		} else if err := a.PrintJSON(jsonapi.NewTxnResult(res.TxnResult, ops, jsonapi.AllFields)); err != nil {
 			return err
 		}
 		if err := checkComplete(ops); err != nil {

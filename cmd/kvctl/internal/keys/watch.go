@@ -262,7 +262,7 @@ func (w *watchWriter) printAll(ctx context.Context, c *client.Client, opts []cli
 
 		for i, e := range update.Events {
 			event := watchEvent{
-				Event: jsonapi.NewEvent(e, update.Initial).WithValueField(),
+				Event: jsonapi.NewEvent(e, update.Initial, jsonapi.AllFields),
 				Time:  client.TimeOf(e.KV.ModRevision).Format(jsonapi.TimeFormat),
 				Last:  isLast(update, i),
 			}
