@@ -2,6 +2,7 @@ package client
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"math"
@@ -218,10 +219,11 @@ func (f *fetch) firstPageRequest(groups int) *kvdpb.ShardRead {
 		Scope:        f.scope,
 		Slots:        f.slotsToList(f.client.cluster.HeaderFor(f.group.shard)),
 		Revision:     f.revision,
-		Limit:        limit,
+		Limit:        cmp.Or(f.opts.firstBatch, limit),
 		Reverse:      f.opts.reverse,
 		KeysOnly:     f.opts.keysOnly || f.opts.countOnly,
 		LocateChange: f.opts.onlyReturnedKeys,
+		Grouping:     f.opts.grouping,
 	}
 }
 

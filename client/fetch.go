@@ -71,7 +71,7 @@ func (c *Client) newFetch(g slotGroup, o *rangeOptions, sp span, rev uint64, gro
 		scope:         sp.scope,
 		revision:      rev,
 		remaining:     limit,
-		batchSize:     min(max(limit/uint64(groups)+1, minBatchSize), limit),
+		batchSize:     cmp.Or(o.firstBatch, min(max(limit/uint64(groups)+1, minBatchSize), limit)),
 		preferReplica: o.preferReplica && rev != 0 && c.cluster.PrefersReplica(),
 		parallel:      groups,
 		wake:          make(chan struct{}, 1),
@@ -315,6 +315,7 @@ func (f *fetch) request() (req *kvdpb.RangeRequest, probing bool) {
 		KeysOnly:  f.opts.keysOnly,
 		CountOnly: f.opts.countOnly,
 		Stale:     f.allowsStale(),
+		Grouping:  f.opts.grouping,
 	}
 	req.Slots = f.slotsToList(req.Header)
 	if f.opts.limit > 0 && f.remaining == 0 {
@@ -353,6 +354,9 @@ func (f *fetch) deliver(ctx context.Context, resp *kvdpb.RangeResponse) error {
 	if n > 0 {
 		last = resp.Kvs[n-1].Key
 	}
+	if f.opts.endsInsideGroup(resp.Kvs) { // batches that keep growing would read most keys of large groups
+		f.batchSize = f.opts.firstBatch
+	}
 
 	// resp.More says that keys follow this batch. If the limit is not reached yet, this fetch still reads them, so the
 	// consumer does not see More.
@@ -381,10 +385,14 @@ func (f *fetch) skipDelivered(n int, last []byte) {
 	if n == 0 {
 		return
 	}
-	if f.opts.reverse {
+	switch next := f.opts.grouping.After(last); {
+	case f.opts.reverse:
 		f.end = bytes.Clone(last)
-	} else {
+	case len(f.end) > 0 && bytes.Compare(next, f.end) >= 0: // the rest of the range is in the group of the last key
 		f.start = keyAfter(last)
+		f.truncated = false
+	default:
+		f.start = next
 	}
 	f.remaining -= min(uint64(n), f.remaining)
 }

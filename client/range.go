@@ -1,6 +1,7 @@
 package client
 
 import (
+	"bytes"
 	"cmp"
 	"container/heap"
 	"context"
@@ -25,7 +26,7 @@ import (
 // error ends the iteration. It returns the same errors as Get, except ErrNotFound.
 func (c *Client) Range(ctx context.Context, opts ...RangeOption) iter.Seq2[KeyValue, error] {
 	o := applyRangeOptions(opts)
-	o.onlyReturnedKeys = o.limit > 0 && o.info == nil
+	o.onlyReturnedKeys = o.limit > 0 && o.info == nil && o.grouping == nil
 	return func(yield func(KeyValue, error) bool) {
 		err := c.forEachKey(ctx, &o, func(kv KeyValue) bool { return yield(kv, nil) })
 		if err != nil {
@@ -96,8 +97,8 @@ func (o *rangeOptions) errorKey() string {
 //	                                          byNextKey (heap) -> next: a b c d e f
 //	shard 2 -> fetch -> shardSource [b c f] /
 //
-// Unless the range is stale, all fetches read at one revision. It is the caller's, the latest one of the only shard, or the
-// one that beginAtOneRevision finds. If slots move to another shard meanwhile, the scan recovers in one of two ways:
+// Without Stale or revisionPerShard, all fetches read at one revision. It is the caller's, the latest one of the only shard, or
+// the one that beginAtOneRevision finds. If slots move to another shard meanwhile, the scan recovers in one of two ways:
 //
 //   - followSlots replaces only the rejected source, with one for each owner of its slots. They resume at its position.
 //   - If that is not possible, restart discards all sources, and begins again with a newer map after the last returned key.
@@ -128,6 +129,7 @@ type scan struct {
 	loaded     int          // sources[:loaded] are exhausted or in byNextKey
 
 	lastKey      []byte // last returned key, or nil
+	groupEnd     []byte // end of its group, if the range has a grouping
 	returnedKeys int
 	info         RangeInfo
 }
@@ -210,7 +212,7 @@ func (s *scan) begin() error {
 	// After a restart, the slots of what the map shows as the only shard may be spread over several.
 	oneShard := len(groups) == 1 && (s.span.oneSlot || !s.restarted) && !o.recentRevision
 	hasRevision := s.lastKey != nil || o.AtRevision != 0 || len(s.revisions) > 0
-	if !hasRevision && !o.Stale && !oneShard {
+	if !hasRevision && !o.Stale && !o.revisionPerShard && !oneShard {
 		return s.beginAtOneRevision(groups)
 	}
 
@@ -359,7 +361,7 @@ func (s *scan) followSlots(src *shardSource) error {
 	for _, g := range groups {
 		next := f.continueWith(g)
 		// An idle shard's revision may be compacted on the new owner of its slots.
-		if s.opts.Stale && next.revision != 0 {
+		if (s.opts.Stale || s.opts.revisionPerShard) && next.revision != 0 {
 			next.revision = max(next.revision, s.readRevision(g))
 		}
 		s.addSource(next)
@@ -421,27 +423,34 @@ func (s *scan) skipReturnedKeys() {
 	if s.opts.reverse {
 		s.span.end = s.lastKey
 	} else {
-		s.span.start = keyAfter(s.lastKey)
+		s.span.start = s.opts.grouping.After(s.lastKey)
 	}
 }
 
 // next returns the next key, or nil at the end. A caller that keeps the key has to charge it.
 func (s *scan) next() (*kvdpb.KeyValue, error) {
-	if err := s.awaitNextKeys(); err != nil {
-		return nil, err
-	}
-	if len(s.byNextKey.list) == 0 {
-		return nil, nil
-	}
+	for {
+		if err := s.awaitNextKeys(); err != nil {
+			return nil, err
+		}
+		if len(s.byNextKey.list) == 0 {
+			return nil, nil
+		}
 
-	src := s.byNextKey.list[0]
-	kv := src.kvs[0]
-	s.lastSource = src
-	s.lastKey = kv.Key
-	s.returnedKeys++
-	s.memory.Drop(kv.MemoryBytes())
-	s.retry.RecordProgress()
-	return kv, nil
+		s.lastSource = s.byNextKey.list[0]
+		kv := s.lastSource.kvs[0]
+		s.memory.Drop(kv.MemoryBytes())
+		if bytes.Compare(kv.Key, s.groupEnd) < 0 {
+			continue
+		}
+		if s.opts.grouping != nil {
+			s.groupEnd = s.opts.grouping.After(kv.Key)
+		}
+		s.lastKey = kv.Key
+		s.returnedKeys++
+		s.retry.RecordProgress()
+		return kv, nil
+	}
 }
 
 // awaitNextKeys waits until every source has its next key or is exhausted.

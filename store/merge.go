@@ -79,8 +79,9 @@ type mergeIterator struct {
 	maxSkipped  int // foreign keys in a row that a layer passes without the merge; see scanSlots
 	skippedKeys int // how many the layers have passed since the caller last reset it
 
-	// With stopsAtReserved, the iteration ends before the first reserved key. rest is then the span after that key's reserved
-	// prefix, if there is any, for a new iterator.
+	// The iteration ends before a key below groupEnd, and with stopsAtReserved before a reserved key. rest is then the span after
+	// that group or reserved prefix, if there is any, for a new iterator.
+	groupEnd        []byte
 	stopsAtReserved bool
 	rest            *span
 
@@ -180,6 +181,10 @@ func (m *mergeIterator) next() bool {
 		return false
 	}
 
+	if m.groupEnd != nil && bytes.Compare(m.layers[best].currentKey, m.groupEnd) < 0 {
+		m.rest = m.span.after(nil /* start */, m.groupEnd)
+		return false
+	}
 	if m.stopsAtReserved {
 		if start, end, ok := reserved.Around(m.layers[best].currentKey); ok {
 			m.rest = m.span.after(start, end)

@@ -182,6 +182,9 @@ type RangeOptions struct {
 	SkipReserved bool
 	// Filter, if set, reports whether to include a key. CountPage does not support it.
 	Filter func(key []byte) bool
+	// AfterGroup, if set, returns the key at which the range continues after it has included a key. The cost is at most one seek.
+	// Reverse and CountPage do not support it.
+	AfterGroup func(key []byte) []byte
 
 	onKey func(keyBytes, valueBytes int) // called for each key of the page; optional
 }
@@ -333,6 +336,9 @@ func (p *rangePager) fill(ctx context.Context, merged *mergeIterator) error {
 			if err := p.addKey(merged); err != nil {
 				return err
 			}
+			if p.options.AfterGroup != nil {
+				merged.groupEnd = p.options.AfterGroup(merged.key)
+			}
 		}
 		p.lastKey = append(p.lastKey[:0], merged.key...)
 
@@ -343,7 +349,7 @@ func (p *rangePager) fill(ctx context.Context, merged *mergeIterator) error {
 	return merged.err
 }
 
-// skipTo accounts for a seek past a reserved prefix, and reports whether the page continues with the rest of its span.
+// skipTo accounts for a seek past a group or a reserved prefix, and reports whether the page continues with the rest of its span.
 func (p *rangePager) skipTo(rest span) bool {
 	p.steps += seekSteps
 	p.lastKey = append(p.lastKey[:0], rest.end...) // a reverse page resumes before it

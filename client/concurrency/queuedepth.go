@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/grant"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -12,7 +14,7 @@ import (
 )
 
 // The leader of a queue's shard usually has its depth in memory. It does not just after a restart or a slot move, and for more than
-// 1,000 queues. The client then reads the keys.
+// 1,000 queues. It then counts the keys of a short queue, and the client those of a long one.
 
 // Depth is the number of messages in a queue, and whether it is paused.
 type Depth struct {
@@ -62,23 +64,57 @@ type QueueStats struct {
 
 // Depth returns a consistent count of the messages in the queue. It returns the same errors as client.RangePage.
 func (q *Queue) Depth(ctx context.Context) (Depth, error) {
-	stats, err := q.stats(ctx, true /* onlyDepth */)
+	stats, err := q.stats(ctx, nil /* resp */, true /* onlyDepth */)
 	return stats.Depth, err
 }
 
 // Stats returns the depth of the queue, the age of its backlog, and why it is late. It returns the same errors as Depth.
 func (q *Queue) Stats(ctx context.Context) (QueueStats, error) {
-	return q.stats(ctx, false /* onlyDepth */)
+	return q.stats(ctx, nil /* resp */, false /* onlyDepth */)
 }
 
-func (q *Queue) stats(ctx context.Context, onlyDepth bool) (stats QueueStats, err error) {
+// maxConcurrentStats bounds the queues that StatsOfQueues measures concurrently with requests of their own.
+const maxConcurrentStats = 16
+
+// StatsOfQueues returns the Stats of queues in the order of their names, usually with one request per shard. It returns the same errors
+// as Queue.Stats.
+//
+// Experimental: intended for kvctl and the gateways. It may change in any release.
+func StatsOfQueues(ctx context.Context, c *client.Client, names []string) ([]QueueStats, error) {
+	ctx, memory := grant.NewScope(ctx)
+	defer memory.DropAll()
+
+	depths, err := c.Internal().QueueDepths(ctx, names)
+	if err != nil {
+		return nil, fmt.Errorf("depths of %d queues: %w", len(names), err)
+	}
+
+	stats := make([]QueueStats, len(names))
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(maxConcurrentStats)
+	for i, name := range names {
+		group.Go(func() (err error) {
+			stats[i], err = NewQueue(c, name).stats(ctx, depths[name], false /* onlyDepth */)
+			return err
+		})
+	}
+	if err := group.Wait(); err != nil {
+		return nil, err
+	}
+	return stats, nil
+}
+
+// stats requests the depth unless the caller already has the response.
+func (q *Queue) stats(ctx context.Context, resp *kvdpb.QueueDepthResponse, onlyDepth bool) (stats QueueStats, err error) {
 	if err := q.check(); err != nil {
 		return stats, err
 	}
 	ctx, memory := grant.NewScope(ctx)
 	defer memory.DropAll()
 
-	resp, err := q.client.Internal().QueueDepth(ctx, q.name)
+	if resp == nil {
+		resp, err = q.client.Internal().QueueDepth(ctx, q.name)
+	}
 	if resp.GetCounted() && resp.Revision == 0 && !onlyDepth {
 		resp, err = q.depthAfterRevision(ctx)
 	}

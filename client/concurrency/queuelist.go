@@ -7,9 +7,6 @@ import (
 	"github.com/kvd-io/kvd/proto/queue"
 )
 
-// maxUnrelated bounds how many reads a page of queues spends on keys that begin with queue/, but belong to no listed queue.
-const maxUnrelated = 100
-
 // Queues returns the names of up to limit non-empty queues in order, and whether there are more. Its cost does not depend
 // on the number of messages. It omits the queues that the user may not read. It returns the same errors as client.Range.
 func Queues(ctx context.Context, c *client.Client, limit int) (names []string, more bool, err error) {

@@ -13,8 +13,8 @@ import (
 	"github.com/kvd-io/kvd/proto/slot"
 )
 
-// keysPerQueueRead is how many keys QueuePage reads at a time, before it skips the rest of a queue's part.
-const keysPerQueueRead = 32
+// maxUnrelatedKeys bounds the keys that a page of queues reads although they belong to no listed queue.
+const maxUnrelatedKeys = 10_000
 
 // queueCursor is a position in the list of queues. The prefix of a queue can contain other queues, such as "{shop}/sales" between
 // the dead letters and the timers of "shop". So the list cannot skip a whole prefix, and meets a queue once for each of its parts.
@@ -41,9 +41,9 @@ type queuePager struct {
 	limit      int
 	readable   *client.Readable
 
-	cursor         queueCursor
-	names          []string
-	unrelatedReads int
+	cursor        queueCursor
+	names         []string
+	unrelatedKeys int
 }
 
 // QueuePage is Queues for one page. token is empty, or the next of the previous page, which had the same options. next is empty on the
@@ -83,65 +83,34 @@ func QueuePage(ctx context.Context, c *client.Client, limit int, token string, o
 // add adds the queues that have keys with a prefix, from the cursor on. It reports whether the page has ended first.
 func (p *queuePager) add(ctx context.Context, keyPrefix string) (more bool, err error) {
 	cursor, end := &p.cursor, string(slot.EndOfPrefix([]byte(keyPrefix)))
-	for string(cursor.From) < end {
-		if p.unrelatedReads == maxUnrelated {
-			return true, nil
-		}
-		keys, err := readQueueKeys(ctx, p.readable, keyPrefix, max(keyPrefix, string(cursor.From)))
+	if string(cursor.From) >= end {
+		return false, nil
+	}
+
+	for kv, err := range p.readable.QueueParts(ctx, keyPrefix, string(cursor.From), p.limit-len(p.names)) {
 		if err != nil {
 			return false, err
 		}
+		cursor.advance(kv.Key)
 
-		for _, key := range keys {
-			cursor.advance(key)
-			prefix, _, _, ok := queue.Split(key)
-			// A producer may read only the queue's timers.
-			if !ok || slices.Contains(cursor.Listed, len(prefix)) || !p.readable.Covers(string(prefix)) {
-				continue
-			}
-			if !strings.HasPrefix(prefix.Name(), p.namePrefix) {
-				continue
-			}
-			if len(p.names) == p.limit {
-				return true, nil
-			}
+		prefix, _, _, ok := queue.Split(kv.Key)
+		// A producer may read only the queue's timers.
+		isSelected := ok && p.readable.Covers(string(prefix)) && strings.HasPrefix(prefix.Name(), p.namePrefix)
+		switch {
+		case !isSelected && p.unrelatedKeys == maxUnrelatedKeys:
+			return true, nil
+		case !isSelected:
+			p.unrelatedKeys++
+		case slices.Contains(cursor.Listed, len(prefix)):
+		case len(p.names) == p.limit:
+			return true, nil
+		default:
 			p.names = append(p.names, prefix.Name())
 			cursor.Listed = append(cursor.Listed, len(prefix))
 		}
-		if len(keys) < keysPerQueueRead {
-			cursor.advance(end)
-			break
-		}
-
-		last := keys[len(keys)-1]
-		from := last + "\x00"
-		prefix, part, _, ok := queue.Split(last)
-		if ok {
-			from = prefix.AfterOwnKeys(part)
-		}
-		if !ok || !slices.Contains(cursor.Listed, len(prefix)) {
-			p.unrelatedReads++
-		}
-		cursor.advance(from)
 	}
+	cursor.advance(end)
 	return false, nil
-}
-
-// readQueueKeys returns up to keysPerQueueRead keys with a prefix.
-func readQueueKeys(ctx context.Context, readable *client.Readable, prefix, from string) (keys []string, err error) {
-	opts := []client.RangeOption{
-		client.Prefix(prefix), client.IncludeReserved(), client.From(from), client.KeysOnly(), client.Limit(keysPerQueueRead),
-	}
-	for kv, err := range readable.Range(ctx, opts...) {
-		if err != nil {
-			return nil, err
-		}
-		keys = append(keys, kv.Key)
-		if len(keys) == keysPerQueueRead {
-			break
-		}
-	}
-	return keys, nil
 }
 
 func (c *queueCursor) token() string {

@@ -179,3 +179,12 @@ type Queues struct {
 	More      bool    `json:"more"`
 	NextToken string  `json:"next_token,omitempty"`
 }
+
+// NewQueues converts a page of queues, and their stats in the same order.
+func NewQueues(names []string, stats []concurrency.QueueStats, nextToken string) Queues {
+	page := Queues{Queues: make([]Queue, len(names)), More: nextToken != "", NextToken: nextToken}
+	for i, name := range names {
+		page.Queues[i] = Queue{Queue: PrintableName(name), Depth: NewDepth(stats[i])}
+	}
+	return page
+}

@@ -88,6 +88,8 @@ const (
 	maxListedLeases   = 1000
 	// takenDetailsBytes covers the ID, the name and the last error of a message.
 	takenDetailsBytes = 4 << 10
+	// depthBytes covers the counts of a queue, its last error and the worker that has reported it.
+	depthBytes = 2 << 10
 )
 
 // BoundOfGet is the Bound of a get.
@@ -126,6 +128,8 @@ func BoundOf(request any) Bound {
 		return Bound{Bytes: maxListedLeases * listedLeaseBytes, IsRead: true}
 	case *LeaseGetRequest, *LeaseKeysRequest, *LockGetRequest, *LockListRequest:
 		return Bound{Bytes: maxListBytes, IsRead: true}
+	case *QueueDepthRequest:
+		return Bound{Bytes: len(r.MoreQueues) * depthBytes, IsRead: true}
 	case *QueueTakeRequest:
 		count := int(min(r.Count, queue.MaxBatch))
 		return Bound{Bytes: min(count*limits.MaxValueBytes, queue.MaxBatchBytes) + count*takenDetailsBytes, IsTake: true}

@@ -51,6 +51,8 @@ const (
 	MaxLockDelay = time.Hour
 	// MaxQueueNameBytes is the maximum size of a name in requests to the Queue service. It leaves space for the longest key.
 	MaxQueueNameBytes = MaxKeyBytes - 128
+	// MaxDepthQueues is the maximum number of queues in one request for their depths.
+	MaxDepthQueues = 1000
 	// MaxWorkerBytes is the maximum size of the name of a queue's consumer.
 	MaxWorkerBytes = 256
 	// MaxTxnFences is the maximum number of fences in a transaction.

@@ -26,6 +26,14 @@ var selectionBugs = []bug{
 		testRun{pkg: "test/integration/client", pattern: "^TestPushedQueueIsListed$"}, []edit{{"client/concurrency", `
 			- if q.prefix.MayBeSkipped() {
 			+ if q.prefix.MayBeSkipped() && !BUG {`}}},
+	{"group-listed-per-shard", "A directory is listed once for each shard that has keys in it.",
+		narrowSwarm("grouped-lists", "violation: a grouped list has the entries"), []edit{{"client", `
+			- if bytes.Compare(kv.Key, s.groupEnd) < 0 {
+			+ if bytes.Compare(kv.Key, s.groupEnd) < 0 && !BUG {`}}},
+	{"seek-passes-next-key", "A shard's seek past a directory also skips the first possible key after it.",
+		narrowSwarm("grouped-lists", "violation: a grouped list has the entries"), []edit{{"store", `
+			  merged.groupEnd = p.options.AfterGroup(merged.key)
+			+ if BUG { merged.groupEnd = append(merged.groupEnd, 0) }`}}},
 	{"queued-lock-keeps-buffer", "A canceled lock request keeps the buffer of its caller.",
 		testRun{pkg: "test/integration/client", pattern: "^TestNoCallKeepsBuffer$"}, []edit{{"client", `
 			  update := &kvdpb.LockUpdate{Token: token, Value: slices.Clone(value)}

@@ -1051,7 +1051,7 @@ components:
         total: {type: integer, format: int64, description: "The queues on all pages. Like the next three, only with contains or sort"}
         total_waiting: {type: integer, format: int64, description: Their waiting messages}
         total_dead: {type: integer, format: int64, description: Their dead letters}
-        looked: {type: integer, format: int64, description: The keys that the request has examined}
+        looked: {type: integer, format: int64, description: The queues that the request has examined}
         queues:
           type: array
           items: {type: object, required: [queue], properties: {queue: {type: string}, queue_base64: {type: string, description: "With contains or sort, set if the name is quoted because it is not UTF-8"}, waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}, status: {$ref: "#/components/schemas/QueueStatus"}, last_error: {type: string, description: "Why a job that will be retried has failed, or in a failing queue, a dead letter"}, failed_by: {type: string, description: The worker of that failure}, failed_at: {type: string, description: The time of that failure (RFC 3339)}, revision: {type: integer, format: int64, description: "As up_to_revision, it limits a bulk operation to the messages that are counted here"}}}

@@ -10,8 +10,6 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/internal/jsonapi"
 )
@@ -120,34 +118,23 @@ func (c *call) searchQueues(ctx context.Context, limit int) (err error) {
 		out.More = out.More || len(page) > limit
 		page = page[:min(len(page), limit)]
 	}
-	prefix, text := c.textParam("prefix"), strings.ToLower(c.textParam("contains"))
-	scan := queueScan{
-		client: c.client,
-		selects: func(name string) bool {
-			return strings.HasPrefix(name, prefix) && strings.Contains(strings.ToLower(name), text)
-		},
-		visit: func(name string, stats concurrency.QueueStats) {
-			out.Total++
-			out.TotalWaiting += stats.Waiting
-			out.TotalDead += stats.Dead
-			q := rankedQueue{rank: queueRanks[order.field](&stats), name: name, depth: jsonapi.NewDepth(stats)}
-			if isFirstPage || order.compare(after, q) < 0 {
-				page = append(page, q)
-			}
-			if len(page) > 2*limit {
-				trim()
-			}
-		},
-	}
-	out.Looked, err = scan.run(ctx)
+	out.Looked, err = c.visitQueues(ctx, func(name string, stats concurrency.QueueStats) {
+		out.Total++
+		out.TotalWaiting += stats.Waiting
+		out.TotalDead += stats.Dead
+		q := rankedQueue{rank: queueRanks[order.field](&stats), name: name, depth: jsonapi.NewDepth(stats)}
+		if isFirstPage || order.compare(after, q) < 0 {
+			page = append(page, q)
+		}
+		if len(page) > 2*limit {
+			trim()
+		}
+	})
 	if err != nil {
 		return err
 	}
 
 	trim()
-	if err := c.addHealth(ctx, page); err != nil {
-		return err
-	}
 	out.Queues = make([]matchedQueue, len(page))
 	for i, q := range page {
 		out.Queues[i].Queue = jsonapi.Queue{Queue: jsonapi.PrintableName(q.name), Depth: q.depth}
@@ -161,19 +148,27 @@ func (c *call) searchQueues(ctx context.Context, limit int) (err error) {
 	return c.respond(out)
 }
 
-// addHealth measures again the queues of a page that a scan has measured from their keys, because only their leaders know their status.
-// They keep their ranks.
-func (c *call) addHealth(ctx context.Context, page []rankedQueue) error {
-	var group errgroup.Group
-	group.SetLimit(maxConcurrentCounts)
-	for i := range page {
-		if q := &page[i]; q.depth.Revision == 0 {
-			group.Go(func() error {
-				stats, err := concurrency.NewQueue(c.client, q.name).Stats(ctx)
-				q.depth = jsonapi.NewDepth(stats)
-				return err
-			})
+// visitQueues measures each queue that ?prefix= and ?contains= select. It returns the number of queues with the prefix.
+func (c *call) visitQueues(ctx context.Context, visit func(name string, stats concurrency.QueueStats)) (looked int, _ error) {
+	text := strings.ToLower(c.textParam("contains"))
+	for token := ""; ; {
+		names, next, err := concurrency.QueuePage(ctx, c.client, maxListedQueues, token, concurrency.NamePrefix(c.textParam("prefix")))
+		if err != nil {
+			return 0, err
 		}
+		looked += len(names)
+
+		names = slices.DeleteFunc(names, func(name string) bool { return !strings.Contains(strings.ToLower(name), text) })
+		stats, err := concurrency.StatsOfQueues(ctx, c.client, names)
+		if err != nil {
+			return 0, err
+		}
+		for i, name := range names {
+			visit(name, stats[i])
+		}
+		if next == "" {
+			return looked, nil
+		}
+		token = next
 	}
-	return group.Wait()
 }

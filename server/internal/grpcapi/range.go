@@ -45,6 +45,10 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 	if err != nil {
 		return nil, err
 	}
+	afterGroup, err := parseGrouping(req.Grouping, req.Reverse || req.CountOnly)
+	if err != nil {
+		return nil, err
+	}
 
 	ctx := stream.Context()
 	caller := s.caller(ctx)
@@ -96,6 +100,7 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 			CountOnly:    req.CountOnly,
 			SkipReserved: skipReserved,
 			Filter:       caller.ScanFilter(req.Start, req.End),
+			AfterGroup:   afterGroup,
 		},
 	}
 	defer p.reservation.Release()
@@ -107,6 +112,17 @@ func (s *kvService) sendRange(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServ
 		return r, p.sendCount()
 	}
 	return r, p.sendKeys()
+}
+
+// parseGrouping returns the store.RangeOptions.AfterGroup of a range.
+func parseGrouping(g *kvdpb.Grouping, reverseOrCount bool) (afterGroup func(key []byte) []byte, _ error) {
+	switch {
+	case g == nil:
+		return nil, nil
+	case reverseOrCount:
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_INVALID, "a range with a grouping cannot be reversed or counted: omit one or the other")
+	}
+	return g.After, nil
 }
 
 // prepareRange prepares the replica for a stale, historical or linearizable read, and returns the revision to read at.

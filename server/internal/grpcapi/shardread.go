@@ -332,6 +332,10 @@ func (s *shardReader) read(ctx context.Context, op *kvdpb.ShardRead, slots *slot
 		if err != nil {
 			return err
 		}
+		opts.AfterGroup, err = parseGrouping(op.Grouping, op.Reverse)
+		if err != nil {
+			return err
+		}
 	}
 	if op.Limit > 0 {
 		opts.Limit = int(min(op.Limit, maxFirstPageKeys))

@@ -31,15 +31,11 @@ func listQueueNames(a *cli.App, cmd *cobra.Command, prefix string, limit int, to
 			}
 		}
 
-		list := jsonapi.Queues{Queues: make([]jsonapi.Queue, len(names)), More: token != "", NextToken: token}
-		for i, name := range names {
-			stats, err := concurrency.NewQueue(c, name).Stats(ctx)
-			if err != nil {
-				return err
-			}
-			list.Queues[i] = jsonapi.Queue{Queue: jsonapi.PrintableName(name), Depth: jsonapi.NewDepth(stats)}
+		stats, err := concurrency.StatsOfQueues(ctx, c, names)
+		if err != nil {
+			return err
 		}
-		return printQueues(a, list)
+		return printQueues(a, jsonapi.NewQueues(names, stats, token))
 	})
 }
 
