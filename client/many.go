@@ -181,14 +181,18 @@ func (c *Client) completeReads(ctx context.Context, reads []*cluster.ShardRead, 
 		}
 	}
 	res, err := c.getParallel(ctx, unread, o)
+	if err != nil {
+		return res, err
+	}
 
 	for _, read := range reads {
 		for _, encoded := range read.Result.Kvs {
-			kv := newKeyValue(encoded, "")
-			res.KVs[kv.Key] = o.withNeededValue(kv)
+			if err := res.add(newKeyValue(encoded, ""), &o); err != nil {
+				return res, err
+			}
 		}
 	}
-	return res, err
+	return res, nil
 }
 
 // GetEach reads any number of keys concurrently, and omits the missing ones. Each read is linearizable, or else at a nonzero revision,
@@ -243,12 +247,18 @@ func (c *Client) getEach(ctx context.Context, sortedKeys []string, o getOptions)
 	return c.completeReads(ctx, reads, o)
 }
 
-// withNeededValue drops a value that the caller does not need, so that a result does not accumulate them.
-func (o *getOptions) withNeededValue(kv KeyValue) KeyValue {
+// add adds a key. It drops a value that the caller does not need or cannot afford, so that the result does not accumulate them.
+func (r *GetManyResult) add(kv KeyValue, o *getOptions) error {
 	if o.needsValue != nil && !o.needsValue(kv.Key) {
 		kv.Value = nil
 	}
-	return kv
+	if o.charge != nil {
+		if err := o.charge(new(kv)); err != nil {
+			return err
+		}
+	}
+	r.KVs[kv.Key] = kv
+	return nil
 }
 
 // getParallel reads each key with a separate get, up to maxParallelGets at a time.
@@ -271,11 +281,11 @@ func (c *Client) getParallel(ctx context.Context, keys []string, o getOptions) (
 
 			mu.Lock()
 			defer mu.Unlock()
-			if got.Found {
-				res.KVs[key] = o.withNeededValue(got.KV)
-			}
 			res.Staleness = max(res.Staleness, got.Staleness)
-			return nil
+			if !got.Found {
+				return nil
+			}
+			return res.add(got.KV, &o)
 		})
 	}
 

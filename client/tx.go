@@ -57,6 +57,8 @@ type Tx struct {
 	guessedKeys []string // their keys, and what the function reads if they are wrong
 	doubted     []string // the guessedKeys of earlier attempts, until they are prefetched
 
+	fetchedRanges map[rangeID][]KeyValue // see ReadAhead
+
 	writes      map[string]Op
 	writeOrder  []string            // keys of writes, in call order: without increments, the first one chooses the anchor
 	readKeys    map[string]KeyValue // keys that were read; ModRevision is 0 if the key did not exist

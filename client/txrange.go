@@ -46,6 +46,14 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 		m.ownWrites[key] = tx.writes[key]
 	}
 
+	if kvs, ok := tx.fetchedRanges[o.id()]; ok {
+		complete := true
+		for i := 0; complete && i < len(kvs); i++ {
+			complete = m.yieldClusterKey(kvs[i])
+		}
+		return m.finish(complete, tx.readRevision)
+	}
+
 	base := *o
 	base.AtRevision = tx.readRevision
 	if o.limit > 0 {
@@ -76,12 +84,7 @@ func (tx *Tx) scan(o *rangeOptions, yield func(KeyValue) bool) error {
 		}
 		complete = m.yieldClusterKey(newKeyValue(kv, ""))
 	}
-
-	if complete {
-		complete = m.yieldRemainingOwnKeys() && !m.reachedLimit()
-	}
-	tx.addReadRange(m.readPart(complete), base.AtRevision)
-	return m.err
+	return m.finish(complete, base.AtRevision)
 }
 
 // ownKeysIn returns the keys that the transaction has written and the options select, in order.
@@ -172,6 +175,15 @@ func (m *txMerge) yieldClusterKey(kv KeyValue) bool {
 	}
 	m.yieldedKeys++
 	return m.yield(kv)
+}
+
+// finish follows the last of the cluster's keys, and records the read. complete is false if the iteration has ended early.
+func (m *txMerge) finish(complete bool, atRevision uint64) error {
+	if complete {
+		complete = m.yieldRemainingOwnKeys() && !m.reachedLimit()
+	}
+	m.tx.addReadRange(m.readPart(complete), atRevision)
+	return m.err
 }
 
 // yieldRemainingOwnKeys yields the remaining keys that the transaction has written.

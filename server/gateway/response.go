@@ -34,7 +34,7 @@ type Response struct {
 	mu          sync.Mutex // guards the fields below
 	reservation memory.Reservation
 	declared    int // by the handler
-	awaited     int // what Collect has waited for; the reservation keeps it for the next read
+	awaited     int // what Collect has waited for, or ReadAhead has fetched; the reservation keeps it for the next read
 
 	held, offered int // see grant.Account; without copies
 	copies        int

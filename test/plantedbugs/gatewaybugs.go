@@ -11,8 +11,8 @@ var gatewayBugs = append([]bug{
 	{"etcd-compare-ignored", "A nested etcd transaction is executed although its compares no longer hold.",
 		narrowSwarm("etcd", "the key had revision"), []edit{{"server/gateway/etcd", `
 			  var err error
-			+ if BUG { t.snapshotReader = gateway.NewSnapshot(tx.Context(), c, revs.revision) }
-			  resp, err = t.evaluateTxn(req)`}}},
+			+ if BUG { t.snapshotReader = c.Internal().ReadOnlyTx(tx.Context(), revs.revision) }
+			  resp, err = t.evaluate(req)`}}},
 	{"large-delete-not-deduplicated", "A large etcd range delete is executed again after a failover.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLargeDeleteDuringFailover$", wantMessage: "want all of"}, []edit{{"server/internal/grpcapi", `
 			+ if BUG { g = new(logpb.Group) }

@@ -34,6 +34,10 @@ var selectionBugs = []bug{
 		narrowSwarm("grouped-lists", "violation: a grouped list has the entries"), []edit{{"store", `
 			  merged.groupEnd = p.options.AfterGroup(merged.key)
 			+ if BUG { merged.groupEnd = append(merged.groupEnd, 0) }`}}},
+	{"fetched-range-not-validated", "A transaction commits although a range that it has fetched ahead and read has changed.",
+		testRun{pkg: "test/integration/client", pattern: "^TestReadAheadConflicts$", wantMessage: "attempts"}, []edit{{"client", `
+			+ if BUG { return m.err }
+			  return m.finish(complete, tx.readRevision)`}}},
 	{"queued-lock-keeps-buffer", "A canceled lock request keeps the buffer of its caller.",
 		testRun{pkg: "test/integration/client", pattern: "^TestNoCallKeepsBuffer$"}, []edit{{"client", `
 			  update := &kvdpb.LockUpdate{Token: token, Value: slices.Clone(value)}

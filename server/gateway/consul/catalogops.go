@@ -13,6 +13,8 @@ type catalogOperation interface {
 	// describe returns the verb, the kind and name of the object for error messages, and the index that the caller
 	// expects.
 	describe() (verb, kind, name string, index uint64)
+	// planReads adds what the other methods may read.
+	planReads(p *readPlan)
 	// readCurrent returns the current state of the object, or nil if it does not exist.
 	readCurrent(t *catalogTx) (*txnResult, error)
 	put(t *catalogTx) error
@@ -80,8 +82,16 @@ func (o *nodeOperation) describe() (verb, kind, name string, index uint64) {
 	return o.Verb, "node", fmt.Sprintf("node %q", o.Node.Node), o.Node.ModifyIndex
 }
 
+// name returns the name of the catalog node, which a request may identify by its ID instead.
+func (o *nodeOperation) name(t *catalogTx) string {
+	if o.Node.Node != "" {
+		return o.Node.Node
+	}
+	return t.dir.nodeWithID(o.Node.ID)
+}
+
 func (o *nodeOperation) readCurrent(t *catalogTx) (*txnResult, error) {
-	name := cmp.Or(o.Node.Node, t.dir.nodeWithID(o.Node.ID))
+	name := o.name(t)
 	cat, err := t.readCatalog(t.keyLayout.recordKey(recordPath{nodeName: name}))
 	if err != nil {
 		return nil, err
@@ -118,20 +128,24 @@ func (o *nodeOperation) put(t *catalogTx) error {
 // remove deletes a catalog node with its services and checks.
 func (o *nodeOperation) remove(t *catalogTx) error {
 	name := o.Node.Node
-	spans := t.dir.nodeSpans(name)
-	for id, p := range t.services {
-		if id.nodeName == name {
-			spans = append(spans, t.keyLayout.subtreeSpan(p))
-		}
-	}
-
-	for _, keys := range spans {
+	for _, keys := range t.spansOfNode(name, t.services) {
 		if err := t.delete(keys); err != nil {
 			return err
 		}
 	}
 	t.nodes[name] = false
 	return nil
+}
+
+// spansOfNode returns the keys of a catalog node, including those of the written services that are on it.
+func (t *catalogTx) spansOfNode(name string, written map[idOnNode]recordPath) []span {
+	spans := t.dir.nodeSpans(name)
+	for id, p := range written {
+		if id.nodeName == name {
+			spans = append(spans, t.keyLayout.subtreeSpan(p))
+		}
+	}
+	return spans
 }
 
 type serviceOperation struct {
@@ -268,7 +282,8 @@ func (o *checkOperation) remove(t *catalogTx) error {
 	if r == nil {
 		return err
 	}
-	return t.delete(suffixedKeySpan(t.keyLayout.recordKey(p)))
+	key := t.keyLayout.recordKey(p)
+	return cmp.Or(t.tx.Delete(key), t.tx.Delete(key+aliveSuffix))
 }
 
 // typeOf returns the check type that a definition implies, or "" if it is unknown.

@@ -47,9 +47,16 @@ func (c *call) registerInCatalog() (any, error) {
 		ops = append(ops, &checkOperation{Verb: "set", Check: chk})
 	}
 
-	revision, err := c.client.Transact(c.ctx, func(tx *client.Tx) error {
+	register := func(tx *client.Tx) error {
 		catalog := c.catalogIn(tx)
 		if err := catalog.loadDirectory(); err != nil {
+			return err
+		}
+		plan := catalog.newReadPlan()
+		for _, op := range ops {
+			op.planReads(plan)
+		}
+		if err := plan.fetch(); err != nil {
 			return err
 		}
 
@@ -69,9 +76,12 @@ func (c *call) registerInCatalog() (any, error) {
 			}
 		}
 		return nil
+	}
+	return true, c.responseWriter.Collect(c.ctx, func() error {
+		revision, err := c.client.Transact(c.ctx, register)
+		c.recordWrite(revision)
+		return err
 	})
-	c.recordWrite(revision)
-	return true, err
 }
 
 // deregisterFromCatalog handles PUT /v1/catalog/deregister. It removes a check, a service, or else a catalog node with its

@@ -19,14 +19,14 @@ import (
 //     service then conflict, although the directory had it for neither.
 type catalogTx struct {
 	*call
-	tx       rangeTxn
+	tx       *client.Tx
 	dir      *directory              // see loadDirectory
 	nodes    map[string]bool         // catalog nodes that this transaction has registered (true) or deleted (false)
 	services map[idOnNode]recordPath // written by this transaction
 	checks   map[idOnNode]recordPath // written by this transaction
 }
 
-func (c *call) catalogIn(tx rangeTxn) *catalogTx {
+func (c *call) catalogIn(tx *client.Tx) *catalogTx {
 	return &catalogTx{
 		call:     c,
 		tx:       tx,
@@ -181,11 +181,10 @@ func (t *catalogTx) put(p recordPath, v any) error {
 }
 
 func (t *catalogTx) delete(keys span) error {
-	kvs, err := readRangeIn(t.tx, keys)
-	if err != nil {
-		return err
-	}
-	for _, kv := range kvs {
+	for kv, err := range t.tx.Range(client.From(keys.from), client.To(keys.to), client.KeysOnly()) {
+		if err != nil {
+			return err
+		}
 		if err := t.tx.Delete(kv.Key); err != nil {
 			return err
 		}

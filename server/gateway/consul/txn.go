@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"iter"
 	"net/http"
 	"slices"
 
@@ -13,8 +12,9 @@ import (
 )
 
 // A Consul transaction is a list of operations on keys and on the catalog, which take effect together or not at all.
-// executeTxn runs them in order inside an optimistic kvd transaction, which starts over after a conflict. Two or more
-// operations that all just read keys run on a snapshot instead (see transact). An operation can fail in two ways:
+// executeTxn runs them in order inside an optimistic kvd transaction, which starts over after a conflict. Operations that all
+// just read keys run on a snapshot instead (see transact). Either way, their reads are first fetched together (see readahead.go).
+// An operation can fail in two ways:
 //
 //   - It is rejected with an httpError, for example because its index is stale. The remaining operations still run, so
 //     that the response lists every rejection, but nothing is committed.
@@ -110,70 +110,93 @@ func (c *call) txn() (any, error) {
 		}
 	}
 
-	var resp any
-	err := c.responseWriter.Collect(c.ctx, func() (err error) {
-		resp, err = c.executeTxn(ops)
-		return err
-	})
-	return resp, err
+	out, err := c.executeTxn(ops)
+	if errors.Is(err, errOperationRejected) {
+		return c.respondWithConflict(out.rejected)
+	}
+	if err != nil {
+		return nil, explainLargeTree(ops, err)
+	}
+	c.setIndex(out.revision)
+	return map[string]any{"Results": out.results, "Errors": nil}, nil
+}
+
+// txnOutcome is the outcome of a transaction. After errOperationRejected, only rejected is valid.
+type txnOutcome struct {
+	revision uint64
+	results  []*txnResult
+	rejected []rejectedOperation
+}
+
+// txnAttempt is one attempt at a transaction.
+type txnAttempt struct {
+	*catalogTx
+	ops []txnOperation
 }
 
 // executeTxn executes checked operations. If their results do not fit into memory, it fails before it commits.
-func (c *call) executeTxn(ops []txnOperation) (any, error) {
-	var rejected []rejectedOperation
-	results := []*txnResult{}
-	var catalog *catalogTx
-	revision, err := c.transact(ops, func(tx rangeTxn) error {
-		// The transaction may be retried, so discard the state of any earlier attempt.
+func (c *call) executeTxn(ops []txnOperation) (out txnOutcome, _ error) {
+	usesCatalog := false
+	execute := func(tx *client.Tx) (err error) {
+		// The transaction may be retried, so discard the charges of any earlier attempt.
 		c.responseWriter.Response.Restart()
-		rejected = nil
-		results = results[:0]
-		catalog = c.catalogIn(tx)
-
-		for i := range ops {
-			opResults, err := c.executeTxnOperation(catalog, &ops[i])
-			if httpErr := new(httpError); errors.As(err, &httpErr) {
-				rejected = append(rejected, rejectedOperation{i, httpErr.text})
-			} else if err != nil {
-				return err
-			}
-			results = append(results, opResults...)
+		t := txnAttempt{catalogTx: c.catalogIn(tx), ops: ops}
+		out, err = t.execute()
+		usesCatalog = t.dir != nil
+		return err
+	}
+	err := c.responseWriter.Collect(c.ctx, func() error {
+		revision, err := c.transact(ops, execute)
+		out.revision = revision
+		if err != nil {
+			out.results = nil // before Collect waits for memory
 		}
-		if len(rejected) > 0 {
-			return errOperationRejected
-		}
-		return nil
+		return err
 	})
-	if errors.Is(err, errOperationRejected) {
-		return c.respondWithConflict(rejected)
-	}
 	if err != nil {
-		return nil, err
+		return out, err
 	}
 
-	for _, r := range results {
-		*r.modified = cmp.Or(*r.modified, revision)
-		*r.created = cmp.Or(*r.created, revision)
+	for _, r := range out.results {
+		*r.modified = cmp.Or(*r.modified, out.revision)
+		*r.created = cmp.Or(*r.created, out.revision)
 	}
-	if catalog.dir != nil {
-		c.recordWrite(revision)
+	if usesCatalog {
+		c.recordWrite(out.revision)
 	}
-	c.setIndex(revision)
-	return map[string]any{"Results": results, "Errors": nil}, nil
+	return out, nil
 }
 
-// rangeTxn is a client.Tx, or a gateway.Snapshot if no operation writes.
-type rangeTxn interface {
-	kvTxn
-	Range(opts ...client.RangeOption) iter.Seq2[client.KeyValue, error]
+func (t *txnAttempt) execute() (txnOutcome, error) {
+	if err := t.readAhead(); err != nil {
+		return txnOutcome{}, err
+	}
+
+	out := txnOutcome{results: []*txnResult{}}
+	for i := range t.ops {
+		results, err := t.executeTxnOperation(&t.ops[i])
+		if httpErr := new(httpError); errors.As(err, &httpErr) {
+			out.rejected = append(out.rejected, rejectedOperation{i, httpErr.text})
+		} else if err != nil {
+			return txnOutcome{}, err
+		}
+		out.results = append(out.results, results...)
+	}
+	if len(out.rejected) > 0 {
+		return out, errOperationRejected
+	}
+	if t.client.Internal().WriteCount(t.tx) > client.MaxTxnOps {
+		return txnOutcome{}, errTooManyRecords
+	}
+	return out, nil
 }
 
-// transact calls execute in a transaction, and returns its revision. Several read-only key operations run on a snapshot
-// instead, so that concurrent writes cannot starve them.
-func (c *call) transact(ops []txnOperation, execute func(rangeTxn) error) (uint64, error) {
+// transact calls execute in a transaction, and returns its revision. Read-only key operations run on a snapshot instead, so that
+// concurrent writes cannot starve them.
+func (c *call) transact(ops []txnOperation, execute func(*client.Tx) error) (uint64, error) {
 	needsTxn := func(op txnOperation) bool { return op.KV == nil || !slices.Contains(readOnlyVerbs, op.KV.Verb) }
-	if len(ops) < 2 || slices.ContainsFunc(ops, needsTxn) {
-		return c.client.Transact(c.ctx, func(tx *client.Tx) error { return execute(tx) })
+	if len(ops) == 0 || slices.ContainsFunc(ops, needsTxn) {
+		return c.client.Transact(c.ctx, execute)
 	}
 
 	firstKey := c.keyLayout.kvKey(ops[0].KV.Key)
@@ -181,18 +204,30 @@ func (c *call) transact(ops []txnOperation, execute func(rangeTxn) error) (uint6
 	if err != nil {
 		return 0, err
 	}
-	return revision, execute(gateway.NewSnapshot(c.ctx, c.client, revision))
+	return revision, execute(c.client.Internal().ReadOnlyTx(c.ctx, revision))
 }
 
 var readOnlyVerbs = []string{"get", "get-tree", "get-or-empty", "check-index", "check-session", "check-not-exists"}
 
-// executeTxnOperation executes an operation and returns its results. An httpError rejects the operation; any other
-// error ends the transaction.
-func (c *call) executeTxnOperation(catalog *catalogTx, req *txnOperation) (results []*txnResult, err error) {
-	var op catalogOperation
+// onCatalog returns the operation if it is one on the catalog, and otherwise nil.
+func (req *txnOperation) onCatalog() catalogOperation {
 	switch {
 	case req.KV != nil:
-		entries, rejection, err := c.executeKV(catalog.tx, &req.KV.kvOperation)
+	case req.Node != nil:
+		return &nodeOperation{req.Node.Verb, req.Node.Node.catalogNode}
+	case req.Service != nil:
+		return &serviceOperation{req.Service.Verb, req.Service.Node, req.Service.Service.serviceDefinition}
+	case req.Check != nil:
+		return &checkOperation{req.Check.Verb, req.Check.Check.check}
+	}
+	return nil
+}
+
+// executeTxnOperation executes an operation and returns its results. An httpError rejects the operation; any other
+// error ends the transaction.
+func (t *txnAttempt) executeTxnOperation(req *txnOperation) (results []*txnResult, err error) {
+	if req.KV != nil {
+		entries, rejection, err := t.executeKV(&req.KV.kvOperation)
 		if rejection != "" {
 			err = serverError("%s", rejection)
 		}
@@ -200,73 +235,68 @@ func (c *call) executeTxnOperation(catalog *catalogTx, req *txnOperation) (resul
 			results = append(results, &txnResult{KV: e, created: &e.CreateIndex, modified: &e.ModifyIndex})
 		}
 		return results, err
-	case req.Node != nil:
-		op = &nodeOperation{req.Node.Verb, req.Node.Node.catalogNode}
-	case req.Service != nil:
-		op = &serviceOperation{req.Service.Verb, req.Service.Node, req.Service.Service.serviceDefinition}
-	case req.Check != nil:
-		op = &checkOperation{req.Check.Verb, req.Check.Check.check}
-	default:
-		return nil, serverError("unknown operation type")
 	}
 
-	r, err := catalog.executeOperation(op)
+	op := req.onCatalog()
+	if op == nil {
+		return nil, serverError("unknown operation type")
+	}
+	r, err := t.executeOperation(op)
 	if r == nil || err != nil {
 		return nil, err
 	}
 	return []*txnResult{r}, nil
 }
 
-// executeKV executes a key operation and returns the entries for the response. Like Consul, it omits their values unless
-// the operation is a read.
-func (c *call) executeKV(tx rangeTxn, op *kvOperation) (results []*entry, rejection string, err error) {
+// returnsValue reports whether the result of an operation on one key has its value. As in Consul, only those of reads do.
+func (op *kvOperation) returnsValue() bool { return op.Verb == "get" || op.Verb == "get-or-empty" }
+
+// executeKV executes a key operation and returns the entries for the response.
+func (t *txnAttempt) executeKV(op *kvOperation) (results []*entry, rejection string, err error) {
 	switch op.Verb {
-	case "get-tree":
-		results, err = c.readTreeIn(tx, op.Key)
+	case verbGetTree:
+		results, err = t.getTree(op.Key)
 		return results, "", err
-	case "delete-tree":
-		entries, err := c.readTreeIn(tx, op.Key)
-		if err != nil {
-			return nil, "", err
-		}
-		for _, e := range entries {
-			if _, _, err := c.executeKV(tx, &kvOperation{Verb: "delete", Key: e.Key}); err != nil {
-				return nil, "", err
-			}
-		}
-		return nil, "", nil
+	case verbDeleteTree:
+		return nil, "", t.deleteTree(op.Key)
 	}
 
 	if err := checkKey(op.Key); err != nil {
 		return nil, "", err
 	}
-	kvs, err := c.readChargedIn(tx, suffixedKeySpan(c.keyLayout.kvKey(op.Key)))
+	kvs, err := t.readRecords(op)
 	if err != nil {
 		return nil, "", err
 	}
 
-	e, rejection, err := c.newTxnKey(tx, op.Key, kvs).execute(op)
+	e, rejection, err := t.newTxnKey(t.tx, op.Key, kvs).execute(op)
 	if e == nil || rejection != "" || err != nil {
 		return nil, rejection, err
 	}
-	if op.Verb != "get" && op.Verb != "get-or-empty" {
+	if !op.returnsValue() {
 		e.Value = nil
 	}
 	return []*entry{e}, "", nil
 }
 
-func (c *call) readTreeIn(tx rangeTxn, name string) ([]*entry, error) {
-	kvs, err := c.readChargedIn(tx, prefixSpan(c.keyLayout.kvKey(name)))
-	return decodeEntries(c.keyLayout.kvKey(""), kvs), err
-}
+// recordSuffixes lead to all records of a key, in order.
+var recordSuffixes = []string{"", lockHolderSuffix, lockDelaySuffix, metadataSuffix}
 
-// readChargedIn is readRangeIn for keys that may become part of the response.
-func (c *call) readChargedIn(tx rangeTxn, keys span) (kvs []client.KeyValue, err error) {
-	for kv, err := range tx.Range(client.From(keys.from), client.To(keys.to)) {
+// readRecords returns the records of an operation's key, and charges them to the response.
+func (t *txnAttempt) readRecords(op *kvOperation) (kvs []client.KeyValue, _ error) {
+	for _, suffix := range recordSuffixes {
+		get := (*client.Tx).Get
+		if suffix == "" && !op.returnsValue() {
+			get = t.client.Internal().Stat
+		}
+		kv, err := get(t.tx, t.keyLayout.kvKey(op.Key)+suffix)
+		if errors.Is(err, client.ErrNotFound) {
+			continue
+		}
 		if err != nil {
 			return nil, err
 		}
-		if err := c.responseWriter.Response.Add(keyCopies * gateway.SizeOf(&kv)); err != nil {
+		if err := t.charge(&kv); err != nil {
 			return nil, err
 		}
 		kvs = append(kvs, kv)
@@ -274,12 +304,7 @@ func (c *call) readChargedIn(tx rangeTxn, keys span) (kvs []client.KeyValue, err
 	return kvs, nil
 }
 
-func readRangeIn(tx rangeTxn, keys span) (kvs []client.KeyValue, err error) {
-	for kv, err := range tx.Range(client.From(keys.from), client.To(keys.to)) {
-		if err != nil {
-			return nil, err
-		}
-		kvs = append(kvs, kv)
-	}
-	return kvs, nil
+// charge charges a key that may become part of the response.
+func (t *txnAttempt) charge(kv *client.KeyValue) error {
+	return t.responseWriter.Response.Add(keyCopies * gateway.SizeOf(kv))
 }

@@ -11,7 +11,6 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/etcdpb"
-	"github.com/kvd-io/kvd/server/gateway"
 )
 
 // interpretTxn executes a transaction that has no native equivalent because it uses nesting, range comparisons, limits or
@@ -32,16 +31,9 @@ func (s *Server) interpretTxn(ctx context.Context, c *client.Client, req *etcdpb
 	var resp *etcdpb.TxnResponse
 	evaluate := func(tx *client.Tx) error {
 		responseOf(ctx).Restart()
-		t = &interpreter{
-			server:         s,
-			ctx:            tx.Context(),
-			client:         c,
-			stateBefore:    revs,
-			snapshotReader: tx,
-			pendingWrites:  make(map[string]*etcdpb.KeyValue),
-		}
+		t = s.newInterpreter(c, tx, revs)
 		var err error
-		resp, err = t.evaluateTxn(req)
+		resp, err = t.evaluate(req)
 		if err != nil {
 			return err
 		}
@@ -90,17 +82,9 @@ func (s *Server) evaluateAt(ctx context.Context, c *client.Client, req *etcdpb.T
 	revs keyspaceRevisions, revision uint64,
 ) (*etcdpb.TxnResponse, error) {
 	var resp *etcdpb.TxnResponse
-	snapshot := gateway.NewSnapshot(ctx, c, revs.revision)
 	err := responseOf(ctx).Collect(ctx, func() error {
-		t := &interpreter{
-			server:         s,
-			ctx:            ctx,
-			client:         c,
-			stateBefore:    revs,
-			snapshotReader: snapshot,
-			pendingWrites:  make(map[string]*etcdpb.KeyValue),
-		}
-		evaluated, err := t.evaluateTxn(req)
+		t := s.newInterpreter(c, c.Internal().ReadOnlyTx(ctx, revs.revision), revs)
+		evaluated, err := t.evaluate(req)
 		if err != nil {
 			return err
 		}
@@ -118,8 +102,8 @@ func (s *Server) evaluateAt(ctx context.Context, c *client.Client, req *etcdpb.T
 
 // interpreter evaluates one attempt at a transaction, including nested transactions, and buffers its writes:
 //
-//  1. evaluateTxn builds the response. Comparisons read the snapshot (readBefore). Operations read the snapshot with the
-//     buffered writes applied (readCurrent), unless they specify a revision.
+//  1. evaluate chooses the branches (see readahead.go), and builds the response. Comparisons read the snapshot. Operations read
+//     the snapshot with the buffered writes applied (readCurrent), unless they specify a revision.
 //  2. addWrites passes the writes to a client.Tx, which commits them only if the keys that it read are unchanged. After
 //     a conflict, a new interpreter starts over. evaluateAt skips this step.
 //  3. setRevision fills in the commit revision, which was unknown in step 1.
@@ -131,7 +115,9 @@ type interpreter struct {
 	ctx            context.Context //nolint:containedctx // the request's context
 	client         *client.Client
 	stateBefore    keyspaceRevisions
-	snapshotReader reader // reads keys as they were before the transaction
+	snapshotReader *client.Tx                  // reads keys as they were before the transaction
+	pastReaders    map[int64]*client.Tx        // for the ranges that specify a revision
+	succeeded      map[*etcdpb.TxnRequest]bool // whether the comparisons hold, for each transaction that is executed
 
 	// pendingWrites is indexed by stored key. A nil value is a deletion.
 	pendingWrites map[string]*etcdpb.KeyValue
@@ -140,10 +126,17 @@ type interpreter struct {
 	headersToFinish  []*etcdpb.ResponseHeader
 }
 
-// reader reads keys at one revision. A client.Tx is a reader that also detects later changes.
-type reader interface {
-	Get(key string) (client.KeyValue, error)
-	Range(opts ...client.RangeOption) iter.Seq2[client.KeyValue, error]
+func (s *Server) newInterpreter(c *client.Client, tx *client.Tx, before keyspaceRevisions) *interpreter {
+	return &interpreter{
+		server:         s,
+		ctx:            tx.Context(),
+		client:         c,
+		stateBefore:    before,
+		snapshotReader: tx,
+		pastReaders:    make(map[int64]*client.Tx),
+		succeeded:      make(map[*etcdpb.TxnRequest]bool),
+		pendingWrites:  make(map[string]*etcdpb.KeyValue),
+	}
 }
 
 // pendingRevision is a placeholder for the commit revision. It compares greater than every real revision.
@@ -185,24 +178,20 @@ func (t *interpreter) newHeader() *etcdpb.ResponseHeader {
 	return h
 }
 
-// evaluateTxn evaluates a transaction. As in etcd, comparisons in a nested transaction do not see the writes of the
-// outer one.
-func (t *interpreter) evaluateTxn(req *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
-	resp := &etcdpb.TxnResponse{Header: t.newHeader(), Succeeded: true}
-	ops := req.Success
-	for _, c := range req.Compare {
-		holds, err := t.evaluateCompare(c)
-		if err != nil {
-			return nil, err
-		}
-		if !holds {
-			resp.Succeeded = false
-			ops = req.Failure
-			break
-		}
+func (t *interpreter) evaluate(req *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
+	if err := t.chooseBranches(req); err != nil {
+		return nil, err
 	}
+	if err := t.readOperationsAhead(req); err != nil {
+		return nil, err
+	}
+	return t.evaluateTxn(req)
+}
 
-	for _, op := range ops {
+// evaluateTxn evaluates the operations in the chosen branch of a transaction.
+func (t *interpreter) evaluateTxn(req *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
+	resp := &etcdpb.TxnResponse{Header: t.newHeader(), Succeeded: t.succeeded[req]}
+	for _, op := range t.branchOf(req) {
 		out := new(etcdpb.ResponseOp)
 		switch o := op.Request.(type) {
 		case *etcdpb.RequestOp_RequestRange:
@@ -240,11 +229,7 @@ func (t *interpreter) evaluateTxn(req *etcdpb.TxnRequest) (*etcdpb.TxnResponse, 
 
 // evaluateCompare reports whether a comparison holds for all keys of a range. If there are none, a missing key is compared.
 func (t *interpreter) evaluateCompare(c *etcdpb.Compare) (bool, error) {
-	var opts []client.RangeOption
-	if c.Target != etcdpb.Compare_VALUE {
-		opts = append(opts, client.KeysOnly())
-	}
-	kvs, err := t.readBefore(c.Key, c.RangeEnd, opts...)
+	kvs, err := t.read(t.snapshotReader, readOfCompare(c))
 	if err != nil {
 		return false, err
 	}
@@ -285,17 +270,24 @@ func compareHolds(c *etcdpb.Compare, kv *etcdpb.KeyValue) bool {
 	return true
 }
 
-// readBefore returns keys as they were before the transaction.
-func (t *interpreter) readBefore(key, end []byte, rangeOpts ...client.RangeOption) ([]*etcdpb.KeyValue, error) {
-	if len(end) > 0 {
-		from, to := t.server.keyspace.storedInterval(key, end)
-		rangeOpts = append(rangeOpts, client.From(from), client.To(to))
-		return t.collectKeys(t.snapshotReader.Range(rangeOpts...))
+// read returns stored keys.
+func (t *interpreter) read(tx *client.Tx, r keyRead) ([]*etcdpb.KeyValue, error) {
+	if len(r.end) > 0 {
+		from, to := t.server.keyspace.storedInterval(r.key, r.end)
+		opts := []client.RangeOption{client.From(from), client.To(to)}
+		if !r.needsValues {
+			opts = append(opts, client.KeysOnly())
+		}
+		return t.collectKeys(tx.Range(opts...))
 	}
 
 	// Use a point read, because a transaction may read more single keys than ranges.
+	get := t.client.Internal().Stat
+	if r.needsValues {
+		get = (*client.Tx).Get
+	}
 	return t.collectKeys(func(yield func(client.KeyValue, error) bool) {
-		kv, err := t.snapshotReader.Get(t.server.keyspace.storedKey(key))
+		kv, err := get(tx, t.server.keyspace.storedKey(r.key))
 		if !errors.Is(err, client.ErrNotFound) {
 			yield(kv, err)
 		}
@@ -317,8 +309,8 @@ func (t *interpreter) collectKeys(keys iter.Seq2[client.KeyValue, error]) (kvs [
 }
 
 // readCurrent returns keys with the transaction's pending writes applied.
-func (t *interpreter) readCurrent(key, end []byte) ([]*etcdpb.KeyValue, error) {
-	before, err := t.readBefore(key, end)
+func (t *interpreter) readCurrent(r keyRead) ([]*etcdpb.KeyValue, error) {
+	before, err := t.read(t.snapshotReader, r)
 	if err != nil || len(t.pendingWrites) == 0 {
 		return before, err
 	}
@@ -329,7 +321,7 @@ func (t *interpreter) readCurrent(key, end []byte) ([]*etcdpb.KeyValue, error) {
 		return ok
 	})
 
-	from, to := keyspace.storedInterval(key, end)
+	from, to := keyspace.storedInterval(r.key, r.end)
 	for stored, kv := range t.pendingWrites {
 		inRange := from <= stored && stored < to
 		if kv == nil || !inRange {
@@ -355,7 +347,7 @@ func (t *interpreter) evaluateRange(r *etcdpb.RangeRequest) (*etcdpb.RangeRespon
 	var kvs []*etcdpb.KeyValue
 	var err error
 	if r.Revision <= 0 {
-		kvs, err = t.readCurrent(r.Key, r.RangeEnd)
+		kvs, err = t.readCurrent(readOfRange(r))
 	} else {
 		kvs, err = t.readAtRevision(r)
 	}
@@ -381,14 +373,19 @@ func (t *interpreter) readAtRevision(r *etcdpb.RangeRequest) ([]*etcdpb.KeyValue
 	if err := revs.checkReadable(r.Revision); err != nil {
 		return nil, err
 	}
+	return t.read(t.readerAt(r.Revision), readOfRange(r))
+}
 
-	from, to := t.server.keyspace.storedInterval(r.Key, r.RangeEnd)
-	keys := t.client.Range(t.ctx, client.From(from), client.To(to), client.AtRevision(uint64(r.Revision)))
-	return t.collectKeys(keys)
+// readerAt returns the reader for a past revision.
+func (t *interpreter) readerAt(revision int64) *client.Tx {
+	if t.pastReaders[revision] == nil {
+		t.pastReaders[revision] = t.client.Internal().ReadOnlyTx(t.ctx, uint64(revision))
+	}
+	return t.pastReaders[revision]
 }
 
 func (t *interpreter) evaluatePut(req *etcdpb.PutRequest) (*etcdpb.PutResponse, error) {
-	found, err := t.readCurrent(req.Key, nil /* end */)
+	found, err := t.readCurrent(readOfPut(req))
 	if err != nil {
 		return nil, err
 	}
@@ -424,7 +421,7 @@ func (t *interpreter) evaluatePut(req *etcdpb.PutRequest) (*etcdpb.PutResponse, 
 }
 
 func (t *interpreter) evaluateDelete(r *etcdpb.DeleteRangeRequest) (*etcdpb.DeleteRangeResponse, error) {
-	kvs, err := t.readCurrent(r.Key, r.RangeEnd)
+	kvs, err := t.readCurrent(readOfDelete(r))
 	if err != nil {
 		return nil, err
 	}

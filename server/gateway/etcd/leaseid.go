@@ -6,6 +6,8 @@ import (
 	"strconv"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/etcdpb"
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -37,6 +39,9 @@ func (s Keyspace) leaseRecordKey(prefix string, id uint64) string {
 func (s Keyspace) ownsLease(lease uint64) bool {
 	return slot.OfLease(lease) == slot.Of([]byte(s.tag))
 }
+
+// needsTranslation reports whether a lease ID can differ between the two APIs.
+func (s Keyspace) needsTranslation(id int64) bool { return id != 0 && !s.ownsLease(uint64(id)) }
 
 // leaseOwnerName returns a name outside the slot of the keyspace, which determines the slot of leases with chosen IDs.
 func (s Keyspace) leaseOwnerName() string {
@@ -77,7 +82,7 @@ func (s *Server) grantWithChosenID(ctx context.Context, c *client.Client, id int
 
 // storedLeaseID translates an etcd client's lease ID to the kvd lease ID.
 func (s *Server) storedLeaseID(ctx context.Context, c *client.Client, id int64) (uint64, error) {
-	if id == 0 || s.keyspace.ownsLease(uint64(id)) {
+	if !s.keyspace.needsTranslation(id) {
 		return uint64(id), nil
 	}
 	res, err := c.GetWithInfo(ctx, s.keyspace.leaseRecordKey(chosenToStoredPrefix, uint64(id)))
@@ -115,28 +120,67 @@ func parseLeaseRecord(record *client.KeyValue) (uint64, error) {
 	return id, nil
 }
 
+// readLeaseRecords reads the records of lease IDs together. The result has a zero record for each ID that has none.
+func (s *Server) readLeaseRecords(ctx context.Context, c *client.Client, prefix string, ids []*int64) (map[int64]client.KeyValue, error) {
+	if len(ids) == 0 {
+		return nil, nil
+	}
+	keys := make([]string, len(ids))
+	for i, id := range ids {
+		keys[i] = s.keyspace.leaseRecordKey(prefix, uint64(*id))
+	}
+	found, err := c.Internal().GetEach(ctx, keys, 0 /* revision */, func(string) bool { return true })
+	if err != nil {
+		return nil, toEtcdError(err)
+	}
+
+	records := make(map[int64]client.KeyValue)
+	for i, id := range ids {
+		records[*id] = found[keys[i]]
+	}
+	return records, nil
+}
+
+// maxLeaseSearches limits the leases whose history a request searches concurrently.
+const maxLeaseSearches = 64
+
 // setClientLeaseIDs translates the lease IDs in kvs, in place, to the IDs that etcd clients know.
 func (s *Server) setClientLeaseIDs(ctx context.Context, c *client.Client, kvs ...*etcdpb.KeyValue) error {
-	var chosenByStored map[int64]int64
+	var ids []*int64
 	for _, kv := range kvs {
-		hasLease := kv != nil && kv.Lease != 0
-		if !hasLease || s.keyspace.ownsLease(uint64(kv.Lease)) {
-			continue
+		if s.keyspace.needsTranslation(kv.GetLease()) {
+			ids = append(ids, &kv.Lease)
 		}
+	}
+	records, err := s.readLeaseRecords(ctx, c, storedToChosenPrefix, ids)
+	if len(records) == 0 {
+		return err
+	}
 
-		chosen, ok := chosenByStored[kv.Lease]
-		if !ok {
-			var err error
-			chosen, err = s.chosenLeaseID(ctx, c, kv.Lease)
-			if err != nil {
+	chosenByStored := make(map[int64]*int64, len(records))
+	var searches errgroup.Group
+	searches.SetLimit(maxLeaseSearches)
+	for stored, record := range records {
+		chosen := new(int64)
+		chosenByStored[stored] = chosen
+		searches.Go(func() (err error) {
+			if record.Key == "" {
+				*chosen, err = s.chosenLeaseID(ctx, c, stored)
 				return err
 			}
-			if chosenByStored == nil {
-				chosenByStored = make(map[int64]int64)
-			}
-			chosenByStored[kv.Lease] = chosen
+			id, err := parseLeaseRecord(&record)
+			*chosen = int64(id)
+			return err
+		})
+	}
+	if err := searches.Wait(); err != nil {
+		return err
+	}
+
+	for _, id := range ids {
+		if chosen, ok := chosenByStored[*id]; ok {
+			*id = *chosen
 		}
-		kv.Lease = chosen
 	}
 	return nil
 }

@@ -2,7 +2,7 @@ package etcd
 
 import (
 	"context"
-	"errors"
+	"slices"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/etcdpb"
@@ -10,37 +10,34 @@ import (
 
 // setStoredLeaseIDs translates the lease IDs in a transaction to kvd lease IDs, in place. The ID of a missing lease is
 // left unchanged, so a put that uses it is rejected when it executes.
-func (s *Server) setStoredLeaseIDs(ctx context.Context, c *client.Client, txn *etcdpb.TxnRequest) error {
-	toStoredID := func(id int64) (int64, error) {
-		lease, err := s.storedLeaseID(ctx, c, id)
-		if errors.Is(err, errLeaseNotFound) {
-			return id, nil
-		}
-		return int64(lease), err
-	}
-
-	for _, compare := range txn.Compare {
-		if l, ok := compare.TargetUnion.(*etcdpb.Compare_Lease); ok {
-			var err error
-			l.Lease, err = toStoredID(l.Lease)
-			if err != nil {
-				return err
+func (s *Server) setStoredLeaseIDs(ctx context.Context, c *client.Client, req *etcdpb.TxnRequest) error {
+	var ids []*int64
+	forEachTxn(req, func(txn *etcdpb.TxnRequest) []*etcdpb.RequestOp {
+		for _, compare := range txn.Compare {
+			if l, ok := compare.TargetUnion.(*etcdpb.Compare_Lease); ok && s.keyspace.needsTranslation(l.Lease) {
+				ids = append(ids, &l.Lease)
 			}
 		}
-	}
-
-	for _, ops := range [][]*etcdpb.RequestOp{txn.Success, txn.Failure} {
+		ops := slices.Concat(txn.Success, txn.Failure)
 		for _, op := range ops {
-			var err error
-			switch o := op.Request.(type) {
-			case *etcdpb.RequestOp_RequestPut:
-				o.RequestPut.Lease, err = toStoredID(o.RequestPut.Lease)
-			case *etcdpb.RequestOp_RequestTxn:
-				err = s.setStoredLeaseIDs(ctx, c, o.RequestTxn)
+			if put := op.GetRequestPut(); s.keyspace.needsTranslation(put.GetLease()) {
+				ids = append(ids, &put.Lease)
 			}
+		}
+		return ops
+	})
+
+	records, err := s.readLeaseRecords(ctx, c, chosenToStoredPrefix, ids)
+	if err != nil {
+		return err
+	}
+	for _, id := range ids {
+		if record := records[*id]; record.Lease != 0 {
+			stored, err := parseLeaseRecord(&record)
 			if err != nil {
 				return err
 			}
+			*id = int64(stored)
 		}
 	}
 	return nil

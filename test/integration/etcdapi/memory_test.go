@@ -186,3 +186,27 @@ func TestDroppedResponseReleasesMemory(t *testing.T) {
 	conn.Close()
 	pressure.AwaitReleased(t, n.Kvd.Memory(), "etcd_responses")
 }
+
+// TestReadAheadWaitsForMemory: the values that a transaction fetches are charged, even if it does not use them.
+func TestReadAheadWaitsForMemory(t *testing.T) {
+	t.Parallel()
+	n := Start(t, Options{})
+	unused := new(etcdpb.TxnRequest)
+	for _, key := range []string{"a", "b", "c"} {
+		n.put(t, key, strings.Repeat("v", 200_000))
+		unused.Compare = append(unused.Compare, &etcdpb.Compare{Key: []byte(key), Target: etcdpb.Compare_VALUE})
+	}
+
+	release := pressure.Exhaust(t, n.Kvd.Memory(), memory.GatewayResponses)
+	done := make(chan error, 1)
+	go func() {
+		_, err := n.KV.Txn(t.Context(), &etcdpb.TxnRequest{Failure: []*etcdpb.RequestOp{opTxn(unused)}})
+		done <- err
+	}()
+	pressure.AwaitWaiter(t, n.Kvd.Memory())
+	release()
+	if err := <-done; err != nil {
+		t.Fatal(err)
+	}
+	pressure.AwaitReleased(t, n.Kvd.Memory(), "etcd_responses")
+}
