@@ -38,6 +38,10 @@ var selectionBugs = []bug{
 		testRun{pkg: "test/integration/client", pattern: "^TestReadAheadConflicts$", wantMessage: "attempts"}, []edit{{"client", `
 			+ if BUG { return m.err }
 			  return m.finish(complete, tx.readRevision)`}}},
+	{"lock-delay-hides-directory", "A Consul list omits a directory whose first record is the lock delay of a deleted key.",
+		testRun{pkg: "test/integration/consulapi", pattern: "^TestDirectoryBehindLockDelay$"}, []edit{{"server/gateway/consul", `
+			+ if BUG { hidesKeys = false }
+			  if hidesKeys {`}}},
 	{"queued-lock-keeps-buffer", "A canceled lock request keeps the buffer of its caller.",
 		testRun{pkg: "test/integration/client", pattern: "^TestNoCallKeepsBuffer$"}, []edit{{"client", `
 			  update := &kvdpb.LockUpdate{Token: token, Value: slices.Clone(value)}

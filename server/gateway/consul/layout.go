@@ -62,6 +62,8 @@ type span struct {
 	keysOnly bool
 	paged    bool   // stop after gateway.PageBytes; only without a second range
 	revision uint64 // 0 reads the latest revision
+	// directoriesAfter, unless it is 0, allows a paged read to skip all but the first key of each directory below a prefix of this length.
+	directoriesAfter int
 }
 
 // union returns a span with the ranges of both.

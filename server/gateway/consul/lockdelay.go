@@ -63,6 +63,9 @@ func (c *call) moveLockDelays(tx *client.Tx, s *storedSession, delayKeys []strin
 		return nil
 	}
 
+	if _, err := c.client.Internal().Prefetch(tx, delayKeys, func(string) bool { return true }); err != nil {
+		return err
+	}
 	attached := []string{c.keyLayout.sessionKey(s.ID)} // keys attached to the session's lease
 	for _, delayKey := range delayKeys {
 		kv, err := tx.Get(delayKey)

@@ -6,6 +6,8 @@ import (
 	"strings"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/server/gateway/consul/probe"
@@ -21,9 +23,15 @@ type registration struct {
 	replaced     recordPath       // another service with the same ID, which is removed
 	pendingOps   []client.Op
 	unchangedOps []client.Op // no-op writes, skipped if dirComplete is set
-	leases       []uint64    // granted for this registration, and revoked if it fails
+	aliveKeys    []aliveKey  // to be put with new leases
 	addsRecords  bool        // the catalog grows
 	user         string      // see sealCheck; empty until it is looked up
+}
+
+// aliveKey is the key of a TTL check that is attached to its lease.
+type aliveKey struct {
+	key string
+	ttl time.Duration
 }
 
 // newRegistration returns an empty registration. Callers that may write a service but not read the catalog can
@@ -108,11 +116,7 @@ func (r *registration) putCheck(record *checkRecord) error {
 			return nil
 		}
 	case healthy && !oldLacksLease:
-		lease, err := r.grantLease(record.TTL)
-		if err != nil {
-			return err
-		}
-		r.pendingOps = append(r.pendingOps, client.OpPut(key+aliveSuffix, nil /* value */, client.WithLease(lease), client.AllowReserved()))
+		r.aliveKeys = append(r.aliveKeys, aliveKey{key: key + aliveSuffix, ttl: max(record.TTL, client.MinLeaseTTL)})
 	case old != nil && old.aliveLease != 0:
 		r.pendingOps = append(r.pendingOps, client.OpDelete(key+aliveSuffix))
 	}
@@ -121,12 +125,25 @@ func (r *registration) putCheck(record *checkRecord) error {
 	return nil
 }
 
-func (r *registration) grantLease(ttl time.Duration) (uint64, error) {
-	lease, err := r.client.Grant(r.ctx, max(ttl, client.MinLeaseTTL), client.ForLock(string(r.keyLayout)))
-	if err == nil {
-		r.leases = append(r.leases, lease)
+// putAliveKeys grants the leases of the new TTL checks concurrently, and adds their keys. After an error, leases has those that were granted.
+func (r *registration) putAliveKeys() (leases []uint64, _ error) {
+	leases = make([]uint64, len(r.aliveKeys))
+	var grants errgroup.Group
+	grants.SetLimit(maxLeaseRequests)
+	for i, alive := range r.aliveKeys {
+		grants.Go(func() (err error) {
+			leases[i], err = r.client.Grant(r.ctx, alive.ttl, client.ForLock(string(r.keyLayout)))
+			return err
+		})
 	}
-	return lease, err
+	if err := grants.Wait(); err != nil {
+		return leases, err
+	}
+
+	for i, alive := range r.aliveKeys {
+		r.pendingOps = append(r.pendingOps, client.OpPut(alive.key, nil /* value */, client.WithLease(leases[i]), client.AllowReserved()))
+	}
+	return leases, nil
 }
 
 // dropCheck removes a check, unless it is already deleted along with the replaced service.
@@ -156,7 +173,6 @@ func (r *registration) dropOtherChecks(keep map[string]bool) {
 // errOutdatedRecord, the registration must be retried.
 func (r *registration) commit() error {
 	if err := r.checkCatalogSpace(); err != nil && r.addsRecords {
-		r.revokeLeases(r.leases...)
 		return err
 	}
 
@@ -172,6 +188,11 @@ func (r *registration) commit() error {
 		r.pendingOps = r.unchangedOps
 	}
 
+	leases, err := r.putAliveKeys()
+	if err != nil {
+		r.revokeLeases(leases...)
+		return err
+	}
 	res, err := r.client.Txn(r.ctx, client.Txn{If: r.conditions, Then: r.pendingOps})
 	r.recordWrite(res.Revision)
 	if err == nil && res.Succeeded {
@@ -182,7 +203,7 @@ func (r *registration) commit() error {
 		err = errOutdatedRecord
 	}
 	if !errors.Is(err, client.ErrOutcomeUnknown) {
-		r.revokeLeases(r.leases...)
+		r.revokeLeases(leases...)
 	}
 	return err
 }
@@ -218,7 +239,6 @@ func (c *call) tryRegisterService(s *service, checks []*checkDefinition) error {
 	reg.putService(s)
 
 	if err := reg.putServiceChecks(s, checks, caller); err != nil {
-		reg.revokeLeases(reg.leases...)
 		return err
 	}
 	return reg.commit()
@@ -302,12 +322,12 @@ func (c *call) tryRegisterCheck(def *checkDefinition) error {
 		}
 		path = s.recordPath
 	}
-	if err := c.authorizeCheck(record, caller); err != nil {
-		return err
-	}
 
 	reg, err := c.newRegistration(path)
 	if err != nil {
+		return err
+	}
+	if err := reg.authorizeCheck(record, caller); err != nil {
 		return err
 	}
 	if path.id != "" {
@@ -344,29 +364,31 @@ func (c *call) findCallerCheck(id string) (*directoryCheck, error) {
 
 // authorizeCheck returns an error if nodes must not run a check for this caller. Otherwise it records the caller's host
 // in the check.
-func (c *call) authorizeCheck(record *checkRecord, agent consulNode) error {
+func (r *registration) authorizeCheck(record *checkRecord, agent consulNode) error {
 	if record.Alias != nil {
 		if record.Alias.Machine == "" {
 			record.Alias.Machine = agent.name
 		}
 		// An alias shows the health of another service, which only readers of the catalog may see.
-		if _, err := c.freshDirectory(); err != nil {
-			return err
+		if !r.dirComplete {
+			if _, err := r.freshDirectory(); err != nil {
+				return err
+			}
 		}
 	}
 
 	switch {
 	case record.Target == nil && record.Alias == nil:
 		return nil
-	case c.node.Rights() == kvdpb.AccessState_RIGHTS_ON && !c.node.Vouches():
+	case r.node.Rights() == kvdpb.AccessState_RIGHTS_ON && !r.node.Vouches():
 		// The nodes would have to write as the caller, and only certificates let them act for users.
 		return badRequest("Invalid check: if authentication is enabled, only nodes with certificates can run %s checks: "+
 			"use a TTL check", record.Type)
 	case record.Alias != nil:
 		return nil
-	case c.prober == nil:
+	case r.prober == nil:
 		return badRequest("Invalid check: %s", nodeChecksOffText(record.Type))
-	case c.request.Header.Get("X-Forwarded-For") != "":
+	case r.request.Header.Get("X-Forwarded-For") != "":
 		// The proxy may run on the node's host. Then any client behind it could make the node probe its own ports.
 		return badRequest("Invalid check: the request came through a proxy, which hides the client's address: use a TTL check")
 	}
@@ -382,15 +404,21 @@ func (c *call) mayWrite(key string) (allowed bool, err error) {
 		return true, nil
 	}
 
-	caller, err := c.client.Admin().WhoAmI(c.ctx)
-	for _, grant := range caller.Rights {
+	if c.identity == nil {
+		identity, err := c.client.Admin().WhoAmI(c.ctx)
+		if err != nil {
+			return false, err
+		}
+		c.identity = &identity
+	}
+	for _, grant := range c.identity.Rights {
 		covers := strings.HasPrefix(key, grant.Prefix)
 		if grant.Exact {
 			covers = key == grant.Prefix
 		}
 		if grant.Kind == "write" && covers {
-			return true, err
+			return true, nil
 		}
 	}
-	return false, err
+	return false, nil
 }

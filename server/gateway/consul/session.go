@@ -24,6 +24,9 @@ const (
 	defaultLockDelay = 15 * time.Second
 	maxLockDelay     = time.Minute
 
+	// maxLeaseRequests limits the leases that a request grants or revokes concurrently.
+	maxLeaseRequests = 256
+
 	behaviorRelease = "release"
 	behaviorDelete  = "delete"
 )
@@ -189,11 +192,14 @@ func (c *call) storeSession(s *storedSession) error {
 func (c *call) revokeLeases(leases ...uint64) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(c.ctx), closeTimeout)
 	defer cancel()
+	var revokes errgroup.Group
+	revokes.SetLimit(maxLeaseRequests)
 	for _, lease := range leases {
 		if lease != 0 {
-			_ = c.client.Revoke(ctx, lease)
+			revokes.Go(func() error { return c.client.Revoke(ctx, lease) })
 		}
 	}
+	_ = revokes.Wait()
 }
 
 // newSession returns the session for a request, and the TTL of its lease. The lease lives twice as long as the

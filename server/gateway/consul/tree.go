@@ -11,7 +11,7 @@ import (
 
 // listEntries executes GET /v1/kv/PREFIX?recurse.
 func (c *call) listEntries() error {
-	return c.streamTree(false /* keysOnly */, func(e *entry) any { return e })
+	return c.streamTree(prefixSpan(c.keyLayout.kvKey(c.pathSuffix)), func(e *entry) any { return e })
 }
 
 // listKeyNames executes GET /v1/kv/PREFIX?keys, and reads no values. With ?separator=, keys that are equal up to the next
@@ -21,8 +21,14 @@ func (c *call) listKeyNames() error {
 	separator := cmp.Or(c.params.Get("separator"), c.params.Get("seperator"))
 	prefixLen := len(c.pathSuffix)
 
+	tree := prefixSpan(c.keyLayout.kvKey(c.pathSuffix))
+	tree.keysOnly = true
+	if separator == "/" {
+		tree.directoriesAfter = len(tree.from)
+	}
+
 	previous := ""
-	return c.streamTree(true /* keysOnly */, func(e *entry) any {
+	return c.streamTree(tree, func(e *entry) any {
 		name := e.Key
 		if i := strings.Index(name[prefixLen:], separator); i >= 0 && separator != "" {
 			name = name[:prefixLen+i+len(separator)]
@@ -37,10 +43,8 @@ func (c *call) listKeyNames() error {
 
 // streamTree sends the entries below the request's prefix as a JSON array, with one page in memory at a time. All pages are
 // read at the same revision. element returns what to send for an entry, or nil to skip it.
-func (c *call) streamTree(keysOnly bool, element func(*entry) any) error {
-	tree := prefixSpan(c.keyLayout.kvKey(c.pathSuffix))
+func (c *call) streamTree(tree span, element func(*entry) any) error {
 	tree.paged = true
-	tree.keysOnly = keysOnly
 	page, err := c.blockingRead(tree)
 	if err != nil {
 		return err
@@ -57,7 +61,7 @@ func (c *call) streamTree(keysOnly bool, element func(*entry) any) error {
 		return fmt.Errorf("%w: %s", errTruncated, err.Error())
 	}
 
-	listsAllNames := keysOnly && c.pathSuffix == ""
+	listsAllNames := tree.keysOnly && c.pathSuffix == ""
 	if array.IsEmpty() && !listsAllNames {
 		return errOrNotFound(nil)
 	}

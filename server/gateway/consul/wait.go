@@ -50,6 +50,9 @@ func readKeys(ctx context.Context, kvc *client.Client, keys span, charge func(by
 		if keys.keysOnly {
 			opts = append(opts, client.KeysOnly())
 		}
+		if keys.directoriesAfter > 0 {
+			opts = append(opts, kvc.Internal().OnePerDirectory(keys.directoriesAfter))
+		}
 
 		for kv, err := range kvc.Range(ctx, opts...) {
 			if err != nil {
@@ -57,7 +60,13 @@ func readKeys(ctx context.Context, kvc *client.Client, keys span, charge func(by
 			}
 			// A page must not end between a value and its suffixed keys.
 			pageFull := keys.paged && out.bytes >= keyCopies*gateway.PageBytes
-			if pageFull && !strings.Contains(kv.Key, "\x00") {
+			isSuffixed := strings.Contains(kv.Key, "\x00")
+			// The lock delay of a deleted key does not show whether its directory has any keys, so the rest is read in full.
+			hidesKeys := isSuffixed && keys.directoriesAfter > 0 && strings.Contains(kv.Key[keys.directoriesAfter:], "/")
+			if hidesKeys {
+				keys.directoriesAfter = 0
+			}
+			if hidesKeys || (pageFull && !isSuffixed) {
 				out.rest = new(keys)
 				out.rest.from = strings.Clone(kv.Key)
 				break

@@ -87,3 +87,22 @@ func TestTxnRejectsLargeTree(t *testing.T) {
 	}
 	a.txn(t, http.StatusOK, kvOp("delete-tree", "a/"))
 }
+
+// TestDirectoryBehindLockDelay: the lock delay of a deleted key neither hides its directory, nor keeps an empty one in a list.
+func TestDirectoryBehindLockDelay(t *testing.T) {
+	t.Parallel()
+	a := startAgent(t)
+	for _, key := range []string{"a/1", "a/2", "b?flags=7", "c/2", "e/1"} {
+		a.put(t, "/kv/"+key, "")
+	}
+	want := func() { a.get(t, "/kv/?keys&separator=/").wantStatus(t, http.StatusOK, `["a/","b","c/","e/"]`) }
+	want()
+
+	session := a.createSession(t, `{"Behavior": "delete"}`)
+	for _, key := range []string{"b0", "c/1", "d/1"} {
+		a.tryLock(t, key, session)
+	}
+	a.put(t, "/session/destroy/"+session, "")
+	want()
+	a.get(t, "/kv/d?keys&separator=/").wantStatus(t, http.StatusNotFound)
+}
