@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 
 	"github.com/kvd-io/kvd/client"
@@ -32,26 +33,41 @@ const (
 //
 // Purge is not atomic, but it frees each name together with its job. After an error, n counts the messages that are known to be
 // deleted, and another call deletes the rest. It returns the same errors as client.Txn.
-func (q *Queue) Purge(ctx context.Context) (n int, err error) {
+func (q *Queue) Purge(ctx context.Context) (n int, err error) { return q.PurgeSome(ctx, math.MaxInt) }
+
+// errPurgeLimit ends a purge that has reached its limit.
+var errPurgeLimit = errors.New("the purge has reached its limit")
+
+// PurgeSome is like Purge, but stops after the batch with which n reaches a positive limit. The purge is complete if n is below it.
+//
+// Experimental: intended for the gateways. It may change in any release.
+func (q *Queue) PurgeSome(ctx context.Context, limit int) (n int, err error) {
 	if err := q.check(); err != nil {
 		return 0, err
+	}
+	if limit < 1 {
+		return 0, fmt.Errorf("purge queue %q: %w: limit %d, must be positive", q.name, client.ErrInvalid, limit)
 	}
 	if err := q.checkScope(ctx); err != nil {
 		return 0, err
 	}
 
 	// Dead letters move to the companion, so it comes second.
-	n, err = q.purge(ctx)
-	if _, isCompanion := q.prefix.Parent(); isCompanion || q.onlyDrains() || err != nil {
-		return n, err
+	n, err = q.purge(ctx, limit)
+	if _, isCompanion := q.prefix.Parent(); !isCompanion && !q.onlyDrains() && err == nil && n < limit {
+		var consumed int
+		consumed, err = NewQueue(q.client, q.name, DeadLetters()).purge(ctx, limit-n)
+		n += consumed
 	}
-	consumed, err := NewQueue(q.client, q.name, DeadLetters()).purge(ctx)
-	return n + consumed, err
+	if errors.Is(err, errPurgeLimit) {
+		return n, nil
+	}
+	return n, err
 }
 
-func (q *Queue) purge(ctx context.Context) (n int, err error) {
+func (q *Queue) purge(ctx context.Context, limit int) (n int, err error) {
 	// The next jobs go first, because the later snapshots have those that the leader promotes meanwhile.
-	p := purge{queue: q}
+	p := purge{queue: q, limit: limit}
 	if err := q.withSnapshot(ctx, func(read queue.Reader) error { return p.deleteNextJobs(ctx, read) }); err != nil {
 		return p.deleted, fmt.Errorf("purge the next jobs of queue %q: %w", q.name, err)
 	}
@@ -82,6 +98,15 @@ type purge struct {
 	wanted  map[string]bool // the lastingID of each message that this pass deletes; nil means all
 	moved   map[string]bool // those whose keys were already gone
 	deleted int
+	limit   int
+}
+
+// checkLimit returns errPurgeLimit if the purge must not delete another batch.
+func (p *purge) checkLimit() error {
+	if p.deleted >= p.limit {
+		return errPurgeLimit
+	}
+	return nil
 }
 
 // deleteNextJobs deletes both records of each next job, even if only one of them exists.
@@ -115,6 +140,9 @@ func (p *purge) deleteNextJobs(ctx context.Context, read queue.Reader) error {
 		for _, result := range res.Results {
 			p.deleted += int(result.Count)
 		}
+		if err := p.checkLimit(); err != nil {
+			return err
+		}
 	}
 }
 
@@ -123,7 +151,7 @@ func lastingID(m *queue.Message) string { return queue.WithRevision(queue.Positi
 
 func (p *purge) runPass(ctx context.Context, read queue.Reader) error {
 	p.moved = make(map[string]bool)
-	batchSize := min(maxPurgeBatch, client.MaxTxnBytes/(keysPerMessage*len(p.queue.prefix)))
+	batchSize := min(maxPurgeBatch, p.limit, client.MaxTxnBytes/(keysPerMessage*len(p.queue.prefix)))
 	var batch []queue.Message
 	var deleteErr error
 	scanErr := p.queue.scanKeys(read, func(m queue.Message) bool {
@@ -132,6 +160,9 @@ func (p *purge) runPass(ctx context.Context, read queue.Reader) error {
 		}
 		if len(batch) == batchSize {
 			deleteErr = p.deleteBatch(ctx, batch)
+			if deleteErr == nil {
+				deleteErr = p.checkLimit()
+			}
 			batch = batch[:0]
 		}
 		return deleteErr == nil

@@ -17,6 +17,7 @@ from ._results import _depth, _job_info, _message
 
 _MAX_QUEUES_PER_PAGE = 1000
 _MAX_IDS = 10_000  # per request
+_PURGE_LIMIT = 50_000  # messages per request, which has to end before its idempotency key expires
 
 
 class _QueueCalls(_Calls):
@@ -150,8 +151,22 @@ class _QueueCalls(_Calls):
 
     async def purge(self, queue: str) -> int:
         """Deletes all messages in all states, and returns their number."""
-        request = _Request("POST", _path("queues", queue, "purge")).slow()
-        return int((await self._transport.send(request))["purged"])
+        transport = self._transport.within(self._transport.timeout)
+
+        async def send(is_limited: bool) -> int:
+            request = _Request("POST", _path("queues", queue, "purge")).slow()
+            if is_limited:
+                request.headers["Purge-Limit"] = str(_PURGE_LIMIT)
+            return int((await transport.send(request))["purged"])
+
+        purged = await send(is_limited=True)
+        if purged < _PURGE_LIMIT:
+            return purged
+        # The depth bounds the number of requests, so that producers cannot prolong the purge.
+        left = _depth(await transport.call("GET", _path("queues", queue)))
+        for _ in range((left.waiting + left.delayed + left.taken + left.dead) // _PURGE_LIMIT):
+            purged += await send(is_limited=True)
+        return purged + await send(is_limited=False)
 
     async def depth(self, queue: str) -> Depth:
         """Returns the number of messages in each state, and why the queue is late."""

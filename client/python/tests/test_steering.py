@@ -220,6 +220,12 @@ class TestBlocking(WorkerCase, Case):
         self.assertEqual(seen, [(text, text, "declined") for text in texts])
         self.assertEqual((self.call("depth"), self.call("purge")), (kvd.Depth(1, 0, 0, 0), 1))
 
+    def test_purge_takes_several_requests(self) -> None:
+        self.push(250)
+        with mock.patch("kvd._queues._PURGE_LIMIT", 100):
+            self.assertEqual(self.proxied.purge(self.name), 250)
+        self.assertEqual((self.proxy.count("/purge"), self.call("depth")), (3, EMPTY))
+
     def test_lists_page_to_their_end(self) -> None:
         names = [f"{self.name}/{i:04}" for i in range(1100)]
         self.client.txn([{"push": {"queue": name, "value": ""}} for name in names])

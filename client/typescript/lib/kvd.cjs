@@ -1558,6 +1558,10 @@ class Cluster {
             scope.outage = this.newOutageReporter();
         return scope;
     }
+    /** Whether the application has set a timeout for all calls. */
+    get hasTimeout() {
+        return this.#timeoutMs !== undefined;
+    }
     newOutageReporter(onOutage = this.#onOutage) {
         return new OutageReporter(this.endpoints.length, onOutage);
     }
@@ -3983,9 +3987,11 @@ async function acquireLatch(cluster, body, tookMs, scope) {
     }
     return undefined;
 }
-// The calls on many messages, which take as many requests as their IDs need.
+// The calls on many messages, which take as many requests as they need.
 /** The limit on the IDs in one request. */
 const MAX_IDS = 10_000;
+/** The messages that one request of a purge deletes. It has to end before its idempotency key expires. */
+const PURGE_LIMIT = 50_000;
 function toMessageId(message) {
     return toName("an ID", typeof message === "object" && message !== null && "id" in message ? message.id : message);
 }
@@ -4008,6 +4014,22 @@ async function endDeadLetters(cluster, queue, action, ids, options) {
         count: parts.reduce((sum, part) => sum + part.count, 0),
         name_in_use: parts.flatMap((part) => part.name_in_use),
     };
+}
+/** The requests share a timeout that the application has set. Otherwise each has the default. */
+async function purge(cluster, queue, options) {
+    const call = { method: "POST", route: toRoute("queues", queue, "purge"), params: toParams(options), isBulk: true };
+    const limited = { ...call, headers: { "Purge-Limit": String(PURGE_LIMIT) } };
+    const shared = options.timeout !== undefined || cluster.hasTimeout ? cluster.scope(options) : undefined;
+    const send = (request) => cluster.send(request, shared ?? cluster.scope(options));
+    let { purged } = await send(limited);
+    if (purged < PURGE_LIMIT)
+        return purged;
+    // The depth bounds the number of requests, so that producers cannot prolong the purge.
+    const { waiting, delayed, taken, dead } = await send({ method: "GET", route: toRoute("queues", queue) });
+    for (let left = waiting + delayed + taken + dead; left >= PURGE_LIMIT; left -= PURGE_LIMIT) {
+        purged += (await send(limited)).purged;
+    }
+    return purged + (await send(call)).purged;
 }
 function splitIds(messages) {
     if (!Array.isArray(messages))
@@ -4296,8 +4318,7 @@ class Client {
     }
     /** Deletes all messages of a queue, and returns their number. */
     async purge(queue, options = {}) {
-        const call = { method: "POST", route: toRoute("queues", queue, "purge") };
-        return (await this.#sendBulk(call, options)).purged;
+        return purge(this.#cluster, queue, options);
     }
     async depth(queue, options = {}) {
         return completeDepth(await this.#call("GET", ["queues", queue], options));

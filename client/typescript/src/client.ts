@@ -21,7 +21,7 @@ import {
   toReason,
   toRoute,
 } from "./arguments.js";
-import { cancelMany, endDeadLetters, toMessageId } from "./bulk.js";
+import { cancelMany, endDeadLetters, purge, toMessageId } from "./bulk.js";
 import { type Call, Cluster, MAX_REQUEST_MS } from "./cluster.js";
 import { ignoring } from "./errors.js";
 import { holdLock, type LockedWork, releaseLock, renewLock, runFenced } from "./hold.js";
@@ -456,8 +456,7 @@ export class Client {
 
   /** Deletes all messages of a queue, and returns their number. */
   async purge(queue: string, options: CallOptions = {}): Promise<number> {
-    const call = { method: "POST", route: toRoute("queues", queue, "purge") };
-    return (await this.#sendBulk<{ purged: number }>(call, options)).purged;
+    return purge(this.#cluster, queue, options);
   }
 
   async depth(queue: string, options: CallOptions = {}): Promise<Depth> {

@@ -109,6 +109,11 @@ export class Cluster {
     return scope;
   }
 
+  /** Whether the application has set a timeout for all calls. */
+  get hasTimeout(): boolean {
+    return this.#timeoutMs !== undefined;
+  }
+
   newOutageReporter(onOutage = this.#onOutage): OutageReporter {
     return new OutageReporter(this.endpoints.length, onOutage);
   }

@@ -201,6 +201,17 @@ describe("steering", { concurrency: 4, timeout: 240_000 }, () => {
     assert.deepEqual(await c.retryDeadLetters("q", ids), { count: 10_001, name_in_use: ["0", "10000"] });
   });
 
+  test("a long purge takes as many requests as the depth needs, although producers keep up", async (t) => {
+    const limits: unknown[] = [];
+    const node = await startMock(t, (req, res) => {
+      if (req.method === "GET") return res.end('{"waiting": 90000, "delayed": 0, "taken": 0, "dead": 20000}');
+      limits.push(req.headers["purge-limit"]);
+      return res.end('{"purged": 50000}');
+    });
+    assert.equal(await new Client([node.url]).purge("q"), 200_000);
+    assert.deepEqual(limits, ["50000", "50000", "50000", undefined]);
+  });
+
   test("a push returns its ID, and a replacement keeps the priority", async ({ name }) => {
     await client.cancelMessage(name, await client.push(name, "canceled"));
     await client.pushJob(name, "n", "old", { priority: 7 });

@@ -15,12 +15,14 @@ const (
 	ifMatch     = "If-Match"
 	ifNoneMatch = "If-None-Match"
 	lastEventID = "Last-Event-ID"
+	// purgeLimit is no parameter, because nodes of level.Oldest would reject that. They purge the whole queue instead.
+	purgeLimit = "Purge-Limit"
 )
 
 var (
 	// checkedHeaders change the meaning of a request, so a route honors or rejects them.
 	checkedHeaders = slices.Concat(readHeaders, writeHeaders,
-		[]string{ifMatch, lastEventID, "If-Unmodified-Since", "Content-Range", "X-HTTP-Method-Override"})
+		[]string{ifMatch, lastEventID, purgeLimit, "If-Unmodified-Since", "Content-Range", "X-HTTP-Method-Override"})
 	// readHeaders only allow a shorter response, so a complete one honors them. Caches and browsers send them unasked.
 	readHeaders  = []string{ifNoneMatch, "If-Modified-Since", "If-Range", "Range"}
 	writeHeaders = []string{idempotencyHeader, retryHeader}

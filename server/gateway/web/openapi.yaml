@@ -462,8 +462,11 @@ paths:
     post:
       operationId: purgeQueue
       summary: Delete all messages of a queue
-      description: This includes delayed, taken and dead messages. It is not atomic, so retry it after an error.
-      parameters: [{$ref: "#/components/parameters/fence"}, {$ref: "#/components/parameters/idempotency-key"}]
+      description: This includes delayed, taken and dead messages. It is not atomic, so retry it after an error. Without a timeout, it takes as long as the queue needs.
+      parameters:
+        - {$ref: "#/components/parameters/fence"}
+        - {$ref: "#/components/parameters/idempotency-key"}
+        - {name: Purge-Limit, in: header, schema: {type: integer, format: int64, minimum: 1}, description: "Stops once at least this many messages are deleted, so that the request ends before its idempotency key expires. The purge is complete if it has deleted fewer"}
       responses: {"200": {description: The number of messages deleted, content: {application/json: {schema: {$ref: "#/components/schemas/Purged"}}}}, default: {$ref: "#/components/responses/error"}}
   /queues/{name}/job:
     parameters: [{$ref: "#/components/parameters/queue"}, {$ref: "#/components/parameters/timeout"}]

@@ -39,6 +39,11 @@ func (r route) withBody(maxBytes int) route {
 	return r
 }
 
+func (r route) withHeaders(names ...string) route {
+	r.headers = names
+	return r
+}
+
 func (r *route) hasParam(name string) bool {
 	if name == jobParamAlias {
 		name = jobParam

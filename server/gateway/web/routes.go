@@ -219,7 +219,7 @@ var routes = []route{
 	queueRoute(http.MethodPost, "pause", pauseQueue, "fence"),
 	queueRoute(http.MethodPost, "resume", resumeQueue, "fence"),
 	queueRoute(http.MethodPost, "settle", settleMessages, "worker").withBody(maxSettleBody),
-	queueRoute(http.MethodPost, "purge", purgeQueue, "fence"),
+	queueRoute(http.MethodPost, "purge", purgeQueue, "fence").withHeaders(purgeLimit),
 	queueRoute(http.MethodPost, "cancel", cancelJobOrMessages, jobParam, "running", "fence").withBody(maxBulkBody),
 	queueRoute(http.MethodPost, "{id}/cancel", cancelMessage, "running", "fence"),
 	queueRoute(http.MethodPost, "{id}/nack", nackMessage, "delay", "max_attempts").withBody(client.MaxValueSize),

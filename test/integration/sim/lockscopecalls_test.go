@@ -107,6 +107,7 @@ var writingCalls = map[string]func(ctx context.Context, l *scopeLab) error{
 		return errorOf(l.queue.CancelMany(ctx, []string{l.waiting}))
 	},
 	"Queue.Purge":     func(ctx context.Context, l *scopeLab) error { return errorOf(l.queue.Purge(ctx)) },
+	"Queue.PurgeSome": func(ctx context.Context, l *scopeLab) error { return errorOf(l.queue.PurgeSome(ctx, 1)) },
 	"Queue.Pause":     func(ctx context.Context, l *scopeLab) error { return l.queue.Pause(ctx) },
 	"Queue.Resume":    func(ctx context.Context, l *scopeLab) error { return l.session.Queue(l.tag + "paused").Resume(ctx) },
 	"Queue.RetryDead": func(ctx context.Context, l *scopeLab) error { return errorOf(l.queue.RetryDead(ctx, l.dead)) },

@@ -196,3 +196,17 @@ func TestPurgeWithLongQueueName(t *testing.T) {
 		}
 	})
 }
+
+// TestLongPurgeOverHTTP: by default, a purge takes as long as its queue needs.
+func TestLongPurgeOverHTTP(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+		const messages = 8000
+		storeBacklog(t, cl, "jobs", 1 /* revision */, messages)
+		c.setSyncDelays(2 * time.Second)
+		began := time.Now()
+		got := keyedRequest{line: "POST queues/jobs/purge"}.want(t, c, "n1", http.StatusOK)
+		if took := time.Since(began); !strings.Contains(got.body, fmt.Sprint(messages)) || took < 15*time.Second {
+			t.Errorf("got %v after %v, want %d messages after more than the default timeout of other requests", got, took, messages)
+		}
+	})
+}

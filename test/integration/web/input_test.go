@@ -68,7 +68,7 @@ func TestOtherInputIsRejected(t *testing.T) {
 	}
 	readHeaders := []string{"If-None-Match", "If-Modified-Since", "If-Range", "Range"}
 	writeHeaders := []string{"Idempotency-Key", "Idempotency-Retry"}
-	otherHeaders := []string{"If-Match", "If-Unmodified-Since", "Last-Event-ID", "Content-Range", "Content-Encoding", "X-HTTP-Method-Override"}
+	otherHeaders := []string{"If-Match", "If-Unmodified-Since", "Last-Event-ID", "Purge-Limit", "Content-Range", "Content-Encoding", "X-HTTP-Method-Override"}
 
 	for id, op := range operations {
 		path := "/v1" + regexp.MustCompile(`{\w+}`).ReplaceAllString(op.path, "a1")

@@ -133,7 +133,7 @@ var inputCases = map[string]struct {
 	"cancelMessage":   {"queues/r/$PUSHED/cancel?", map[string]string{"running": "queues/q/$TAKEN/cancel -> queues/q/$TAKEN/cancel?running"}},
 	"retryDeadLetter": {base: "queues/q/dead/$DEAD/retry?"},
 	"dropDeadLetter":  {base: "queues/q/dead/$DEAD?"},
-	"purgeQueue":      {base: "queues/q/purge?"},
+	"purgeQueue":      {"queues/q/purge?", map[string]string{"Purge-Limit": "|Purge-Limit: 3"}},
 }
 
 func deadSetChanges(action string) map[string]string {
