@@ -13,6 +13,10 @@ var gatewayBugs = append([]bug{
 			  var err error
 			+ if BUG { t.snapshotReader = c.Internal().ReadOnlyTx(tx.Context(), revs.revision) }
 			  resp, err = t.evaluate(req)`}}},
+	{"etcd-watches-out-of-order", "The responses to an etcd client's new watches overtake each other.",
+		testRun{pkg: "test/integration/etcdapi", pattern: "^TestPipelinedWatchRequests$", wantMessage: "out of order"}, []edit{{"server/gateway/etcd", `
+			- <-turn
+			+ if !BUG { <-turn }`}}},
 	{"large-delete-not-deduplicated", "A large etcd range delete is executed again after a failover.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestLargeDeleteDuringFailover$", wantMessage: "want all of"}, []edit{{"server/internal/grpcapi", `
 			+ if BUG { g = new(logpb.Group) }

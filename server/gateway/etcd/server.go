@@ -107,23 +107,24 @@ type Node interface {
 
 // Server serves one keyspace to etcd's clients.
 type Server struct {
-	keyspace        Keyspace      // its tag is empty until identity is set
-	node            Node          // may be nil
-	config          client.Config // configures the clients in the pool
-	clients         *gateway.ClientPool
-	listener        net.Listener
-	grpc            grpcPort
-	http            *http.Server
-	methods         map[string]method // by path in the JSON API
-	health          *health.Server
-	activeCalls     notify.ActiveCount // calls in flight, except those that may block
-	httpRequests    notify.ActiveCount // HTTP requests in flight
-	memory          *gateway.Memory
-	metrics         gateway.Recorder
-	historyDuration time.Duration
-	watchCount      atomic.Int64 // see maxPortWatches
-	streamMemory    *memory.Consumer
-	log             *slog.Logger
+	keyspace           Keyspace      // its tag is empty until identity is set
+	node               Node          // may be nil
+	config             client.Config // configures the clients in the pool
+	clients            *gateway.ClientPool
+	listener           net.Listener
+	grpc               grpcPort
+	http               *http.Server
+	methods            map[string]method // by path in the JSON API
+	health             *health.Server
+	activeCalls        notify.ActiveCount // calls in flight, except those that may block
+	httpRequests       notify.ActiveCount // HTTP requests in flight
+	memory             *gateway.Memory
+	metrics            gateway.Recorder
+	historyDuration    time.Duration
+	watchCount         atomic.Int64 // see maxPortWatches
+	overlappingCreates atomic.Int64 // see maxOverlappingCreates
+	streamMemory       *memory.Consumer
+	log                *slog.Logger
 
 	identity   atomic.Pointer[identity]
 	identityMu sync.Mutex                       // guards changes of identity

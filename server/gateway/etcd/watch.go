@@ -113,17 +113,41 @@ func (s *watchServer) Watch(stream etcdpb.Watch_WatchServer) error {
 	return toEtcdError(context.Cause(ctx))
 }
 
-// readRequests handles requests until the stream ends.
+// maxOverlappingCreates bounds the watches of a port that are being created while their streams receive further requests.
+const maxOverlappingCreates = 256
+
+// readRequests handles requests until the stream ends. The reads for new watches overlap, but requests take effect in their order,
+// because clients match responses to requests by it.
 func (s *watchStream) readRequests(ctx context.Context) error {
+	var creates sync.WaitGroup
+	defer creates.Wait()
+	lastCreated := make(chan struct{})
+	close(lastCreated)
+
 	for {
 		req, err := s.stream.Recv()
 		if err != nil {
 			return err
 		}
+		if create := req.GetCreateRequest(); create != nil && s.mayOverlap(create) {
+			turn, created := lastCreated, make(chan struct{})
+			lastCreated = created
+			creates.Go(func() {
+				defer s.overlappingCreates.Add(-1)
+				defer close(created)
+				finish := s.prepareWatch(ctx, create)
+				<-turn
+				if err := finish(); err != nil {
+					s.cancel(err)
+				}
+			})
+			continue
+		}
 
+		creates.Wait()
 		switch r := req.RequestUnion.(type) {
 		case *etcdpb.WatchRequest_CreateRequest:
-			err = s.createWatch(ctx, r.CreateRequest)
+			err = s.prepareWatch(ctx, r.CreateRequest)()
 		case *etcdpb.WatchRequest_CancelRequest:
 			err = s.cancelWatch(r.CancelRequest.GetWatchId(), nil /* expected */, &etcdpb.WatchResponse{})
 		case *etcdpb.WatchRequest_ProgressRequest:
@@ -135,9 +159,23 @@ func (s *watchStream) readRequests(ctx context.Context) error {
 	}
 }
 
-// createWatch creates a watch. Watches are created one after another, because clients match responses to requests by their
-// order.
-func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRequest) error {
+// mayOverlap counts a request in overlappingCreates, unless it would exceed their bound on memory.
+func (s *Server) mayOverlap(req *etcdpb.WatchCreateRequest) bool {
+	if len(req.Key)+len(req.RangeEnd)+len(req.Filters) > 2*client.MaxKeySize {
+		return false
+	}
+	if s.overlappingCreates.Add(1) > maxOverlappingCreates {
+		s.overlappingCreates.Add(-1)
+		return false
+	}
+	return true
+}
+
+// prepareWatch checks a request, which has no effect yet. finish creates or rejects the watch.
+func (s *watchStream) prepareWatch(ctx context.Context, req *etcdpb.WatchCreateRequest) (finish func() error) {
+	reject := func(reason string) func() error {
+		return func() error { return s.rejectWatch(reason) }
+	}
 	key, end := req.GetKey(), req.GetRangeEnd()
 	if len(key) == 0 {
 		key = []byte{0}
@@ -145,10 +183,10 @@ func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRe
 	unbounded := len(end) == 1 && end[0] == 0
 	hasUpperBound := len(end) > 0 && !unbounded
 	if hasUpperBound && bytes.Compare(key, end) >= 0 {
-		return s.rejectWatch(reasonEmptyRange)
+		return reject(reasonEmptyRange)
 	}
 	if req.GetStartRevision() < 0 {
-		return s.rejectWatch(status.Convert(errCompacted).Message())
+		return reject(status.Convert(errCompacted).Message())
 	}
 
 	w := &watch{
@@ -165,9 +203,9 @@ func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRe
 	present, compacted, err := w.checkAccess(ctx, req.GetStartRevision() > 0)
 	if err != nil {
 		if etcdErr := toEtcdError(err); ctx.Err() == nil && !errors.Is(etcdErr, errStopped) {
-			return s.rejectWatch(etcdErr.Error()) // the stream's other watches are unaffected
+			return reject(etcdErr.Error()) // the stream's other watches are unaffected
 		}
-		return err
+		return func() error { return err }
 	}
 
 	// A watch without a start revision starts after the current revision. Storing that revision makes it possible to
@@ -180,7 +218,7 @@ func (s *watchStream) createWatch(ctx context.Context, req *etcdpb.WatchCreateRe
 	}
 	w.lastSentRevision = w.completeUpTo
 
-	return s.startWatch(w, present, compacted)
+	return func() error { return s.startWatch(w, present, compacted) }
 }
 
 // rejectWatch informs the client that its watch was not created, and why.

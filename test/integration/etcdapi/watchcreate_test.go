@@ -48,6 +48,29 @@ func TestWatchRejected(t *testing.T) {
 	}
 }
 
+// TestPipelinedWatchRequests: requests that do not wait for their responses take effect in order, whether or not they need a read.
+func TestPipelinedWatchRequests(t *testing.T) {
+	w := openWatches(t.Context(), t, Start(t, Options{}).Conn)
+	const watches = 600
+	for id := range int64(watches) {
+		for _, create := range []*etcdpb.WatchCreateRequest{{Key: []byte("a"), WatchId: id + 1}, {StartRevision: -1}} {
+			w.send(&etcdpb.WatchRequest{RequestUnion: &etcdpb.WatchRequest_CreateRequest{CreateRequest: create}})
+		}
+	}
+	w.send(&etcdpb.WatchRequest{RequestUnion: &etcdpb.WatchRequest_CancelRequest{CancelRequest: &etcdpb.WatchCancelRequest{WatchId: watches}}})
+
+	for id := range int64(watches) {
+		for _, want := range []int64{id + 1, -1} {
+			if resp := w.next(); !resp.Created || resp.WatchId != want {
+				t.Fatalf("got %v out of order, want the response for watch %d", resp, want)
+			}
+		}
+	}
+	if resp := w.next(); !resp.Canceled || resp.WatchId != watches {
+		t.Errorf("got %v, want the last watch to be canceled", resp)
+	}
+}
+
 // TestWatchFilters: a watch leaves out the kinds of events that its filters name.
 func TestWatchFilters(t *testing.T) {
 	n := Start(t, Options{})
