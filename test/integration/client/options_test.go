@@ -130,6 +130,7 @@ func requestedProgress() *client.ProgressRequester {
 
 // harmlessOptions are accepted without changing the result, because the result keeps their promise anyway.
 var harmlessOptions = map[string]string{
+	"Internal.OnePerDirectory":     "only List and the Consul gateway pass it; see TestDirectoryBehindLockDelay",
 	"Internal.Unplaced":            "only package concurrency passes it, in transactions; see TestTxnPushOrder",
 	"AllowReserved":                "only kvd's own writers pass it; see TestWritesRejectReservedKeys",
 	"Unbatched":                    "only the gateways pass it, and it changes no result",
