@@ -12,6 +12,7 @@ import (
 type Traffic struct {
 	mu     sync.Mutex // guards the fields below
 	writes int
+	bytes  int
 	digest uint32
 }
 
@@ -22,8 +23,16 @@ func (t *Traffic) add(arrival time.Time, data []byte) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.writes++
+	t.bytes += len(data)
 	t.digest = crc32.Update(t.digest, crc32.IEEETable, binary.AppendVarint(nil, arrival.UnixNano()))
 	t.digest = crc32.Update(t.digest, crc32.IEEETable, data)
+}
+
+// Bytes returns the total size of all writes.
+func (t *Traffic) Bytes() int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.bytes
 }
 
 func (t *Traffic) String() string {

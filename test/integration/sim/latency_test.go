@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/slot"
+	"github.com/kvd-io/kvd/test/harness/memnet"
 	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
@@ -151,7 +152,16 @@ type latencyLab struct {
 }
 
 func startLatencyLab(t *testing.T) *latencyLab {
-	c := Start(t, Config{Nodes: 3, Shards: 2, Latency: latencyRoundTrip / 2, SyncDelay: latencySync, Etcd: true, Consul: true, ZooKeeper: true})
+	c := Start(t, Config{
+		Nodes:     3,
+		Shards:    2,
+		Latency:   latencyRoundTrip / 2,
+		SyncDelay: latencySync,
+		Traffic:   new(memnet.Traffic),
+		Etcd:      true,
+		Consul:    true,
+		ZooKeeper: true,
+	})
 	c.WaitReady(time.Minute, c.Names()...)
 	time.Sleep(15 * time.Second) // leaders move to their preferred nodes
 
