@@ -116,8 +116,8 @@ type Config struct {
 	Zone     string
 	Weights  map[string]int
 
-	// Trace, if not nil, is called with the caller's context at the end of each put, delete, get, transaction, lock
-	// operation and lease operation. It runs before the operation returns, so it must be fast.
+	// Trace, if not nil, is called with the caller's context at the end of each read, write, lock operation and lease
+	// operation: see Trace.Op. It runs before the operation returns, so it must be fast, and it may be called concurrently.
 	Trace func(context.Context, Trace)
 
 	// Logger logs cluster map changes and unreachable nodes. If it is nil, only the warnings are logged, to slog.Default.

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/kvd-io/kvd/client/internal/cluster"
 )
@@ -61,7 +62,7 @@ var (
 	// The request had no effect.
 	ErrTooManyKeys = errors.New("too many keys for a transaction")
 	// ErrConflict means that every attempt of a transaction conflicted with concurrent writes until its deadline.
-	// Nothing was written.
+	// Nothing was written. errors.As with *ConflictError returns a key on which it conflicted.
 	ErrConflict = errors.New("transaction conflict")
 	// ErrLeaseNotFound means that the lease does not exist, has expired or was revoked.
 	ErrLeaseNotFound = errors.New("lease not found")
@@ -152,10 +153,15 @@ func tooLargeError(kind error, size, limit int) error {
 const maxKeyInError = 64
 
 func abbreviate(key string) string {
-	if len(key) > maxKeyInError {
-		return key[:maxKeyInError] + "..."
+	if len(key) <= maxKeyInError {
+		return key
 	}
-	return key
+	// Cut text between two characters.
+	end := maxKeyInError
+	for end > maxKeyInError-utf8.UTFMax && !utf8.RuneStart(key[end]) {
+		end--
+	}
+	return key[:end] + "..."
 }
 
 // ConditionError is the ErrConditionFailed of a write. Revision is the actual revision of the key: 0 if the key does
@@ -177,6 +183,23 @@ func (e *ConditionError) Error() string {
 
 // Is reports whether the target is ErrConditionFailed.
 func (e *ConditionError) Is(target error) bool { return target == ErrConditionFailed }
+
+// ConflictError is the ErrConflict of a transaction. Key is a key that another client has written in the meantime, and may lie
+// in a range that the transaction has read. It is empty if the client could not find one.
+type ConflictError struct {
+	Key string
+}
+
+// Error implements error.
+func (e *ConflictError) Error() string {
+	if e.Key == "" {
+		return ErrConflict.Error()
+	}
+	return fmt.Sprintf("%v on key %q", ErrConflict, abbreviate(e.Key))
+}
+
+// Is reports whether the target is ErrConflict.
+func (e *ConflictError) Is(target error) bool { return target == ErrConflict }
 
 // CompactedError is the ErrCompacted of a read or a watch. Oldest is the oldest revision that can still be read on all
 // shards that were queried.

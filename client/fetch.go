@@ -253,6 +253,7 @@ func (f *fetch) attempt(ctx context.Context, retry *cluster.Retry) (progress boo
 		return false, &attemptError{rep, err}
 	}
 
+	waitBegan := time.Now()
 	stream, err := kvdpb.NewKVClient(conn).Range(f.client.cluster.WithUser(ctx), req)
 	for err == nil {
 		var resp *kvdpb.RangeResponse
@@ -264,6 +265,7 @@ func (f *fetch) attempt(ctx context.Context, retry *cluster.Retry) (progress boo
 		}
 
 		progress = true
+		f.client.cluster.TraceResponse(ctx, waitBegan, resp.Header)
 		rep.Node.ObserveHeader(resp.Header)
 		f.grant.Receive(kvdpb.MemoryOfKeys(resp.Kvs))
 		if f.grant != nil && resp.NeededBytes != 0 {
@@ -278,6 +280,7 @@ func (f *fetch) attempt(ctx context.Context, retry *cluster.Retry) (progress boo
 			resp.Kvs = nil
 		}
 		err = f.deliver(ctx, resp)
+		waitBegan = time.Now()
 
 		// A node that does not observe grants keeps sending, so each page needs the memory for the next.
 		if err == nil && req.Header.Grant == 0 && !resp.More {
@@ -294,6 +297,9 @@ func (f *fetch) attempt(ctx context.Context, retry *cluster.Retry) (progress boo
 	f.resumeAt = nil
 	if errors.Is(err, io.EOF) {
 		return progress, nil
+	}
+	if !errors.Is(context.Cause(ctx), context.Canceled) { // a scan cancels the fetches that it no longer needs
+		f.client.cluster.TraceResponse(ctx, waitBegan, nil /* header */)
 	}
 	if errors.Is(context.Cause(ctx), cluster.ErrNoResponse) {
 		err = status.Error(codes.DeadlineExceeded, cluster.ErrNoResponse.Error())

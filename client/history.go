@@ -80,6 +80,6 @@ func (c *Client) historyPage(ctx context.Context, era uint32, key string, rev ui
 		resp, err = leader.KV.History(ctx, &kvdpb.HistoryRequest{Header: leader.Header, Key: []byte(key), Revision: rev})
 		return resp.GetHeader(), err
 	}
-	err = c.cluster.RunOnLeader(ctx, era, slot.Of([]byte(key)), nil /* pinned */, query)
+	err = c.cluster.ReadOnLeader(ctx, "history", era, slot.Of([]byte(key)), query)
 	return resp, err
 }

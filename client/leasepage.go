@@ -32,7 +32,7 @@ func (c *Client) LeasePage(ctx context.Context, after uint64, limit int) (LeaseP
 	}
 
 	lowest := &lowestLeases{limit: cmp.Or(limit, DefaultPageSize)}
-	err := c.listOnLeaders(ctx, nil /* slotID */, lowest.reset, func() pageFunc {
+	err := c.listOnLeaders(ctx, "list-leases", nil /* slotID */, lowest.reset, func() pageFunc {
 		cursor := after
 		batch := min(firstLeaseBatch, lowest.limit)
 		return func(ctx context.Context, leader cluster.ShardConn) (*kvdpb.ResponseHeader, bool, error) {

@@ -132,6 +132,9 @@ type scan struct {
 	groupEnd     []byte // end of its group, if the range has a grouping
 	returnedKeys int
 	info         RangeInfo
+
+	finishTrace func(error)
+	err         error // why the scan has failed, for the Trace
 }
 
 // shardSource supplies a scan with the keys of one slot group.
@@ -174,17 +177,24 @@ func (c *Client) scanSpan(ctx context.Context, o *rangeOptions, sp span, revisio
 		return nil, ErrClosed
 	}
 
+	op := "range"
+	if o.countOnly {
+		op = "count"
+	}
+	ctx, finishTrace := c.cluster.StartTrace(ctx, op, sp.oneSlot)
+
 	ctx, memory := grant.NewScope(ctx)
 	s := &scan{
-		client:    c,
-		ctx:       ctx,
-		memory:    memory,
-		opts:      *o,
-		span:      sp,
-		revisions: revisions,
-		limit:     o.limit,
-		began:     time.Now(),
-		byNextKey: sourceHeap{reverse: o.reverse},
+		client:      c,
+		ctx:         ctx,
+		memory:      memory,
+		opts:        *o,
+		span:        sp,
+		revisions:   revisions,
+		limit:       o.limit,
+		began:       time.Now(),
+		byNextKey:   sourceHeap{reverse: o.reverse},
+		finishTrace: finishTrace,
 	}
 	s.retry = c.cluster.NewRetry(ctx)
 
@@ -193,6 +203,7 @@ func (c *Client) scanSpan(ctx context.Context, o *rangeOptions, sp span, revisio
 		err = s.restart(err)
 	}
 	if err != nil {
+		finishTrace(err)
 		return nil, err
 	}
 	return s, nil
@@ -252,14 +263,14 @@ func (s *scan) beginAtOneRevision(groups []slotGroup) error {
 			}
 			groups, kvs, err := s.awaitResponses()
 			if err != nil {
-				s.close()
+				s.stopFetches()
 				return err
 			}
 			set.groups = groups
 			set.span = s.spanOfLimit(kvs)
 			return nil
 		},
-		endRead:     s.close,
+		endRead:     s.stopFetches,
 		readSet:     readSet{groups: groups, span: s.neededSpan},
 		wholeSpan:   s.span,
 		skipConfirm: s.opts.snapshot,
@@ -297,7 +308,7 @@ func (s *scan) readRevision(g slotGroup) uint64 {
 	return newest
 }
 
-// open registers the scan as a running operation of the client, and creates the context for its fetches. close undoes it.
+// open registers the scan as a running operation of the client, and creates the context for its fetches. stopFetches undoes it.
 func (s *scan) open() error {
 	c := s.client
 	if err := c.cluster.BeginOperation(s.ctx); err != nil {
@@ -369,8 +380,14 @@ func (s *scan) followSlots(src *shardSource) error {
 	return nil
 }
 
-// close cancels all fetches and waits for their goroutines to exit.
+// close ends the scan, and reports its Trace.
 func (s *scan) close() {
+	s.stopFetches()
+	s.finishTrace(s.err)
+}
+
+// stopFetches cancels all fetches and waits for their goroutines to exit.
+func (s *scan) stopFetches() {
 	defer s.memory.DropAll()
 	if s.cancel == nil {
 		return
@@ -391,7 +408,7 @@ func (s *scan) close() {
 func (s *scan) restart(moved error) error {
 	s.restarted = true
 	for {
-		s.close()
+		s.stopFetches()
 		if err := s.retry.Restart(moved); err != nil {
 			return err
 		}
@@ -454,7 +471,8 @@ func (s *scan) next() (*kvdpb.KeyValue, error) {
 }
 
 // awaitNextKeys waits until every source has its next key or is exhausted.
-func (s *scan) awaitNextKeys() error {
+func (s *scan) awaitNextKeys() (failure error) {
+	defer func() { s.err = failure }()
 	for {
 		err := s.loadNextKeys()
 		if !cluster.IsErrSlotsMoved(err) {

@@ -145,11 +145,14 @@ type pageFunc func(context.Context, cluster.ShardConn) (h *kvdpb.ResponseHeader,
 
 // listOnLeaders fetches a paginated list from the leaders of all shards, or only from the owner of slotID if that is not
 // nil. newPager returns the pageFunc for a shard. If slots move meanwhile, listOnLeaders restarts. It calls begin at each
-// start.
-func (c *Client) listOnLeaders(ctx context.Context, slotID *uint16, begin func(), newPager func() pageFunc) error {
+// start. op names the Trace.
+func (c *Client) listOnLeaders(ctx context.Context, op string, slotID *uint16, begin func(), newPager func() pageFunc) (err error) {
 	if c.cluster.Closing() {
 		return ErrClosed
 	}
+	ctx, finish := c.cluster.StartTrace(ctx, op, slotID != nil /* oneShard */)
+	defer func() { finish(err) }()
+
 	return c.retryIfSlotsMoved(ctx, func(*cluster.Retry) error {
 		begin()
 		return c.listPages(ctx, slotID, newPager)

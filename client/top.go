@@ -31,9 +31,9 @@ type AllShardLoad struct {
 	Watches           uint64
 }
 
-// RequestSample represents a number of similar requests. Key is the first key of the request, truncated to 256 bytes. User
-// is the user name or, for an unauthenticated client, its address. Bytes is the combined size of the request and the
-// response.
+// RequestSample represents a number of similar requests. Key is a random key of the request, truncated to 256 bytes, and
+// empty if the caller may not read it. User is the user name or, for an unauthenticated client, its address. Bytes is the
+// combined size of the request and the response.
 type RequestSample struct {
 	Op    string
 	Key   string
@@ -42,7 +42,7 @@ type RequestSample struct {
 	Bytes uint64
 }
 
-// InFlightRequest is an in-flight batch of requests. Key is its first key.
+// InFlightRequest is an in-flight batch of requests. Key is its first key, if the caller may read that.
 type InFlightRequest struct {
 	Op         string
 	Key        string

@@ -9,16 +9,19 @@ import (
 
 // Trace is the latency breakdown of an operation. See Config.Trace.
 type Trace struct {
-	Op    string // put, delete, get, txn, lock or keep-alive
+	// Op is get, range, count, history, put, delete, delete-range, txn, lease, keep-alive, get-lease, list-leases, lock,
+	// get-lock, list-locks or queue-depth.
+	Op    string
 	Began time.Time
 	Took  time.Duration
 	Err   error // nil if the operation succeeded
 
-	// Parts are the consecutive phases of all attempts.
+	// Parts are the consecutive phases of all attempts. Requests to several shards overlap, and each accounts for the time by which it
+	// outlasts the previous one. After a few hundred parts, as in a long range, those so far are summed up by phase.
 	Parts []TracePart
 
 	// The shard of the last attempt, the index of its log entry, and the number of commands in that entry; 0 if
-	// unknown. Operations with the same shard and entry were part of one group commit.
+	// unknown, or for a read of all shards. Operations with the same shard and entry were part of one group commit.
 	Shard    uint32
 	Entry    uint64
 	Commands uint32
@@ -28,7 +31,7 @@ type Trace struct {
 //
 // These phases are spent in the client and the network:
 //
-//   - client: until the request was sent
+//   - client: until the request was sent, or while the caller iterates over a range
 //   - network: the round trip, excluding the time on the node
 //   - unanswered: waiting in an attempt that received no response
 //

@@ -1,8 +1,10 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -40,8 +42,10 @@ import (
 // Other errors:
 //   - ErrFenced: a lock of Tx.Fence is not held. Nothing was written, and fn does not run again.
 //   - *BoundError: an increment would cross its Min or Max. Nothing was written, and fn does not run again.
-//   - ErrConflict: every attempt conflicted until the deadline. Without a deadline in the context, Config.Timeout
-//     applies.
+//   - *ConflictError, which matches ErrConflict: every attempt conflicted until the deadline. Without a deadline in the
+//     context, Config.Timeout applies. Finding the key can take another 250 ms.
+//   - context.DeadlineExceeded: if fn has used up the time, the error says "too slow". After an earlier conflict, it also
+//     matches ErrConflict.
 //   - any error from Txn
 func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, error) {
 	if c.cluster.Closing() {
@@ -54,6 +58,7 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 	next := nextTx{client: c, clusterEra: retry.ClusterEra, seenRevision: c.cluster.Revision()}
 	defer func() { next.latch.release(ctx) }()
 
+	history := txHistory{timeout: retry.TimeLeft()}
 	for attempt := 1; ; attempt++ {
 		start := time.Now()
 		tx := next.newAttempt(ctx, attempt)
@@ -64,11 +69,15 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 		})
 		outOfTime := ctx.Err() != nil || retry.TimeLeft() <= 0 // an RPC may time out just before ctx does
 		retryTimedOut := err != nil && attempt > 1 && outOfTime
+		history.noteRun(fnTook, retry.Deadline.Sub(start))
 		switch {
 		case errors.Is(err, ErrFenced), errors.Is(err, ErrOutOfBounds):
 			return 0, err
 		case retryTimedOut && !outranksConflict(err):
-			return 0, tx.timeoutError(attempt - 1) // the earlier attempts have used up its time
+			next.latch.release(ctx)
+			return 0, history.conflictError(ctx)
+		case history.wasTooSlow && isPlainTimeout(err):
+			return 0, fmt.Errorf("%w: %s", err, history.tooSlowText())
 		case err != nil:
 			return 0, err
 		case !tx.hasConflict && len(tx.writes) == 0: // no commit has released the latch
@@ -79,6 +88,7 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 			return revision, nil
 		}
 
+		history.noteConflict(tx)
 		took := time.Since(start)
 		if len(tx.writes) > 0 && !next.latch.granted() {
 			// The commit has waited in the queue of its keys. If that counted, the latch would grow with the number of waiters, and
@@ -88,13 +98,65 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (uint64, e
 		retryNow := next.prepareRetry(ctx, tx, attempt, took)
 		if !retryNow {
 			if err := notify.Pause(ctx, retry.NextPause()); err != nil {
-				return 0, tx.timeoutError(attempt)
+				return 0, history.conflictError(ctx)
 			}
 		}
 		if ctx.Err() != nil {
-			return 0, tx.timeoutError(attempt)
+			next.latch.release(ctx)
+			return 0, history.conflictError(ctx)
 		}
 	}
+}
+
+// txHistory records what a transaction has spent its time on, to explain a timeout.
+type txHistory struct {
+	timeout    time.Duration
+	conflicts  int
+	lastLost   *Tx           // the last attempt that has conflicted
+	fnTook     time.Duration // in the last attempt
+	wasTooSlow bool          // the function has had most of the timeout, and has still missed the deadline
+}
+
+// noteRun records a run of the function, which began timeLeft before the deadline.
+func (h *txHistory) noteRun(fnTook, timeLeft time.Duration) {
+	h.fnTook = fnTook
+	h.wasTooSlow = fnTook >= timeLeft && timeLeft > h.timeout/2
+}
+
+func (h *txHistory) noteConflict(tx *Tx) {
+	h.conflicts++
+	h.lastLost = tx
+}
+
+func (h *txHistory) tooSlowText() string {
+	return fmt.Sprintf("the transaction was too slow: its function ran for %v, and the timeout is %v",
+		h.fnTook.Round(time.Millisecond), h.timeout.Round(time.Millisecond))
+}
+
+// conflictError returns the error of a transaction that has run out of time after at least one conflict.
+func (h *txHistory) conflictError(ctx context.Context) error {
+	cause := cmp.Or(ctx.Err(), context.DeadlineExceeded)
+	conflict := h.lastLost.findConflict(ctx)
+	if h.wasTooSlow {
+		return &Error{Op: "transact", Err: fmt.Errorf("%s (after a %w): %w", h.tooSlowText(), conflict, cause)}
+	}
+
+	attempts := "1 attempt"
+	if h.conflicts > 1 {
+		attempts = fmt.Sprintf("%d attempts", h.conflicts)
+	}
+	return &Error{
+		Op: "transact",
+		Err: fmt.Errorf("%w: %s conflicted with concurrent writes, and the function last ran for %v: %w",
+			conflict, attempts, h.fnTook.Round(time.Millisecond), cause),
+	}
+}
+
+// isPlainTimeout reports whether a call of the client has run out of time, although it has met neither an outage nor locked keys.
+// It is false for the function's own errors, which Transact must return unchanged.
+func isPlainTimeout(err error) bool {
+	_, isFromClient := errors.AsType[*Error](err)
+	return isFromClient && errors.Is(err, context.DeadlineExceeded) && !outranksConflict(err) && !errors.Is(err, errKeysLocked)
 }
 
 // outranksConflict reports whether the error of a timed-out retry must be returned instead of ErrConflict.

@@ -145,15 +145,6 @@ func (tx *Tx) checkError(err error) error {
 		"could not be validated: %w", text, checkErr)}
 }
 
-// timeoutError returns the error of a transaction that ran out of time after the given number of attempts.
-func (tx *Tx) timeoutError(attempts int) error {
-	return &Error{
-		Op: "transact",
-		Err: fmt.Errorf("%w: %d attempts conflicted with concurrent writes: %w",
-			ErrConflict, attempts, cmp.Or(tx.ctx.Err(), context.DeadlineExceeded)),
-	}
-}
-
 // Context returns the context of the transaction, which has a deadline.
 func (tx *Tx) Context() context.Context { return tx.ctx }
 
@@ -360,16 +351,7 @@ func (tx *Tx) commit() (uint64, error) {
 		return tx.readRevision, tx.checkReads()
 	}
 
-	// Turn every read into a compare, so that the commit fails if anything has changed.
-	t := Txn{Fences: tx.fences, If: tx.assumptions}
-	for key, kv := range tx.readKeys {
-		t.If = append(t.If, IfModRevision(key, Equal, kv.ModRevision))
-	}
-	for _, r := range tx.readRanges {
-		if !r.span.empty() {
-			t.If = append(t.If, newUnchangedCompare(tx.readRevision, r.span, nil).Exactly(r.count))
-		}
-	}
+	t := Txn{Fences: tx.fences, If: tx.compares()}
 	for _, key := range tx.writeOrder {
 		t.Then = append(t.Then, tx.writes[key])
 	}
@@ -398,6 +380,20 @@ func (tx *Tx) commit() (uint64, error) {
 		}
 	}
 	return res.Revision, err
+}
+
+// compares turns every read into a compare, so that the commit fails if anything has changed.
+func (tx *Tx) compares() []Compare {
+	compares := slices.Clip(tx.assumptions)
+	for key, kv := range tx.readKeys {
+		compares = append(compares, IfModRevision(key, Equal, kv.ModRevision))
+	}
+	for _, r := range tx.readRanges {
+		if !r.span.empty() {
+			compares = append(compares, newUnchangedCompare(tx.readRevision, r.span, nil).Exactly(r.count))
+		}
+	}
+	return compares
 }
 
 // checkReads checks whether everything that was read was valid at one point in time after the call, and otherwise sets

@@ -25,6 +25,7 @@ func (c *Client) sendTxn(ctx context.Context, t *Txn, req *kvdpb.TxnRequest, ope
 		}
 	}
 
+	operation.Name = "txn"
 	var resp *kvdpb.TxnResponse
 	err := c.cluster.Execute(ctx, operation,
 		func(ctx context.Context, leader cluster.ShardConn, a *kvdpb.Attempt) (_ *kvdpb.ResponseHeader, err error) {

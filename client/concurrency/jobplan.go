@@ -20,9 +20,12 @@ var errJobChanged = errors.New("the job has changed")
 type jobPlan struct {
 	txn                      client.Txn
 	thenResults, elseResults []JobResult
+	reads                    *jobReads // set even if planning has failed
+	unmet                    *JobOp    // inspects the job of a compare that does not hold; may be nil
 }
 
 func (t JobTxn) plan(reads jobReads) (plan jobPlan, err error) {
+	plan.reads = &reads
 	if n := max(len(t.If)+len(t.IfJobs), len(t.Then)+len(t.Else)+len(t.ThenJobs)+len(t.ElseJobs)); n > client.MaxTxnOps {
 		return plan, fmt.Errorf("%w: %d operations or compares, the limit is %d", client.ErrInvalid, n, client.MaxTxnOps)
 	}
@@ -44,7 +47,10 @@ func (t JobTxn) plan(reads jobReads) (plan jobPlan, err error) {
 		if err != nil {
 			return plan, err
 		}
-		holds = holds && ok
+		if !ok {
+			holds = false
+			plan.unmet = &compare.inspect
+		}
 	}
 
 	for _, op := range t.ThenJobs {

@@ -40,7 +40,7 @@ type JobTxnResult struct {
 // Commit executes the transaction at most once. If one of its jobs changes concurrently, it waits for its turn and starts over, instead
 // of executing Else. With client.ErrOutcomeUnknown, it returns the results that ThenJobs have if they were executed.
 //
-// Errors: client.ErrConflict, and any error from Queue.PushJob and client.Txn.
+// Errors: *client.ConflictError, and any error from Queue.PushJob and client.Txn.
 func (t JobTxn) Commit(ctx context.Context, c *client.Client) (JobTxnResult, error) {
 	if t.onlyReadsStates() {
 		return t.readStates(ctx, c)
@@ -57,10 +57,11 @@ func (t JobTxn) Commit(ctx context.Context, c *client.Client) (JobTxnResult, err
 	}
 
 	var pause time.Duration
+	var plan jobPlan
 	hadTurn := false
 	for range maxJobAttempts {
 		start := time.Now()
-		res, err := t.attempt(reads)
+		res, err := t.attempt(reads, &plan)
 		took := time.Since(start)
 		switch {
 		case errors.Is(err, client.ErrOutcomeUnknown):
@@ -81,13 +82,13 @@ func (t JobTxn) Commit(ctx context.Context, c *client.Client) (JobTxnResult, err
 			hadTurn = t.Latch != ""
 		}
 		if err != nil {
-			return JobTxnResult{}, reads.giveUp(fmt.Errorf("%w: other clients kept changing the jobs: %w", client.ErrConflict, err))
+			return JobTxnResult{}, reads.giveUp(fmt.Errorf("%w: %w", t.conflictError(plan.reads), err))
 		}
 		reads.assumeFree = false
 		pause = jobBackoff.Next(pause)
 	}
 	t.releaseLatch(ctx, c)
-	err := fmt.Errorf("%w: other clients changed the jobs during each of %d attempts", client.ErrConflict, maxJobAttempts)
+	err := fmt.Errorf("%w during each of %d attempts", t.conflictError(plan.reads), maxJobAttempts)
 	return JobTxnResult{}, reads.giveUp(err)
 }
 
@@ -144,8 +145,9 @@ func (t JobTxn) ConfirmUnsent(ctx context.Context, c *client.Client, cause error
 	return c.Internal().ConfirmUnsent(ctx, txn, cause)
 }
 
-func (t JobTxn) attempt(reads jobReads) (res JobTxnResult, err error) {
-	plan, err := t.plan(reads)
+// attempt makes a plan, stores it in plan, and executes it.
+func (t JobTxn) attempt(reads jobReads, plan *jobPlan) (res JobTxnResult, err error) {
+	*plan, err = t.plan(reads)
 	if err != nil {
 		t.releaseLatch(reads.ctx, reads.client)
 	}
@@ -172,7 +174,7 @@ func (t JobTxn) attempt(reads jobReads) (res JobTxnResult, err error) {
 	if res.Replayed && client.IsIdempotent(reads.ctx) {
 		reads.assumeFree = false
 		reads.revision = res.Revision - 1
-		plan, err = t.plan(reads)
+		*plan, err = t.plan(reads)
 		if err != nil {
 			return JobTxnResult{}, replayError(err)
 		}

@@ -55,10 +55,10 @@ var flagCases = []flagCase{
 	{oneJob, "del --prefix @", []string{"--queues", "--queues=false"}, jobProbe},
 	{oneJob, "range --prefix queue/{@} --count-only", []string{"--internal"}, nil},
 	{someKeys, "range --prefix @/", slices.Concat(readFlags, []string{
-		"--prefix @/a", "--start @/b", "--end @/b", "--limit 1", "--reverse", "--keys-only", "--count-only", "--token x",
+		"--prefix @/a", "--start @/b", "--end @/b", "--limit 1", "--reverse", "--keys-only", "--count-only", "--token x", "--trace",
 	}), nil},
 	{someKeys, "range --prefix @/ --count-only", slices.Concat(readFlags, []string{
-		"--start @/b", "--end @/b", "--limit 1", "--reverse", "--keys-only", "--token x",
+		"--start @/b", "--end @/b", "--limit 1", "--reverse", "--keys-only", "--token x", "--trace",
 	}), nil},
 	{someKeys, "range --prefix @/ --revision $1", []string{"--snapshot", "--stale", "--as-of 5m"}, nil},
 	{someKeys, "ls @", []string{"--limit 1", "--keyspace consul"}, nil},

@@ -120,6 +120,9 @@ func fieldLines(object reflect.Type, path string) []string {
 func fieldNames(object reflect.Type, path string) (names, inner []string) {
 	for f := range object.Fields() {
 		name, options, _ := strings.Cut(f.Tag.Get("json"), ",")
+		if name == "-" {
+			continue
+		}
 		if name == "" {
 			if f.Anonymous {
 				more, below := fieldNames(f.Type, path)

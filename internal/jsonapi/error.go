@@ -17,7 +17,7 @@ type Error struct {
 	// Revision depends on Reason. With condition_failed, it is the mod revision of the key. With compacted, it is the
 	// oldest revision that can still be read. With dismissed, it is the age of the request for a latch.
 	Revision uint64 `json:"revision,omitempty"`
-	// Key is the counter of out_of_bounds. If it is not UTF-8, KeyBase64 is set instead.
+	// Key is the counter of out_of_bounds, or the key of a conflict. If it is not UTF-8, KeyBase64 is set instead.
 	Key       *string `json:"key,omitempty"`
 	KeyBase64 string  `json:"key_base64,omitempty"`
 }
@@ -87,8 +87,15 @@ func NewError(err error, defaultReason string) Error {
 		out.Revision = compacted.Oldest
 	}
 	if bound, ok := errors.AsType[*client.BoundError](err); ok {
-		counter := NewKeyValue(client.KeyValue{Key: bound.Key}, false /* withValue */, ValueForm{})
-		out.Key, out.KeyBase64 = counter.Key, counter.KeyBase64
+		out.setKey(bound.Key)
+	}
+	if conflict, ok := errors.AsType[*client.ConflictError](err); ok && conflict.Key != "" {
+		out.setKey(conflict.Key)
 	}
 	return out
+}
+
+func (e *Error) setKey(key string) {
+	name := NewKeyValue(client.KeyValue{Key: key}, false /* withValue */, ValueForm{})
+	e.Key, e.KeyBase64 = name.Key, name.KeyBase64
 }

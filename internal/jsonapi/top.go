@@ -12,7 +12,7 @@ import (
 	"github.com/kvd-io/kvd/client"
 )
 
-// minShownShare is the share of all requests below which a key folder is merged into its parent.
+// minShownShare is the share of all requests below which a key is not hot, and a key folder is merged into its parent.
 const minShownShare = 0.05
 
 // Top summarizes a cluster's current load.
@@ -21,7 +21,8 @@ type Top struct {
 	// Nodes is the number of nodes that responded. Problems holds the errors of the others.
 	Nodes    int           `json:"nodes"`
 	Problems []NodeProblem `json:"problems,omitempty"`
-	// Prefixes and Users are sorted by request rate, highest first.
+	// Keys, Prefixes and Users are sorted by request rate, highest first. The load of a key also counts toward its prefix.
+	Keys     []HotKey    `json:"keys"`
 	Prefixes []LoadEntry `json:"prefixes"`
 	Users    []LoadEntry `json:"users"`
 	UnderWay []UnderWay  `json:"under_way"` // oldest first
@@ -76,6 +77,40 @@ type LoadEntry struct {
 	Share          float64 `json:"share"` // fraction of all requests, from 0 to 1
 }
 
+// HotKey is the load of a key that has at least minShownShare of all requests. User is its most active user.
+type HotKey struct {
+	// RawKey is in Key, or in KeyBase64 if it is not UTF-8.
+	RawKey         string  `json:"-"`
+	Key            *string `json:"key,omitempty"`
+	KeyBase64      string  `json:"key_base64,omitempty"`
+	User           string  `json:"user"`
+	CallsPerSecond float64 `json:"calls_per_second"`
+	BytesPerSecond float64 `json:"bytes_per_second"`
+	Share          float64 `json:"share"`
+}
+
+// rangeOps are the operations whose samples can have the start of a range instead of a key.
+var rangeOps = []string{"range", "deleterange", "confirm"}
+
+// hotKeys returns the keys with a large share of totalCalls, and removes the others from keys.
+func hotKeys(keys map[string]*load, totalCalls float64) []HotKey {
+	maps.DeleteFunc(keys, func(_ string, l *load) bool { return l.calls < minShownShare*totalCalls })
+	hot := []HotKey{}
+	for _, e := range sortByCalls(keys, totalCalls) {
+		name := NewKeyValue(client.KeyValue{Key: e.Prefix}, false /* withValue */, ValueForm{})
+		hot = append(hot, HotKey{
+			RawKey:         e.Prefix,
+			Key:            name.Key,
+			KeyBase64:      name.KeyBase64,
+			User:           e.User,
+			CallsPerSecond: e.CallsPerSecond,
+			BytesPerSecond: e.BytesPerSecond,
+			Share:          e.Share,
+		})
+	}
+	return hot
+}
+
 // UnderWay is a batch of requests that a node is processing.
 type UnderWay struct {
 	Milliseconds float64 `json:"ms"`
@@ -99,7 +134,7 @@ func (w UnderWay) WaitsFor() string {
 	return strings.TrimSpace(w.Step + ": " + w.Follower + " " + w.FollowerStep)
 }
 
-// load is the estimated load of a folder or user, per second.
+// load is the estimated load of a key, folder or user, per second.
 type load struct {
 	calls float64
 	bytes float64
@@ -115,7 +150,7 @@ func (l *load) add(user string, calls, bytes float64) {
 	l.users[user] += calls
 }
 
-// NewTop adds up the samples of all nodes. Each sample counts toward its user and toward its key's folder, which is the
+// NewTop adds up the samples of all nodes. Each sample counts toward its user, its key and its key's folder, which is the
 // key up to its last slash.
 func NewTop(nodes []client.NodeTop) Top {
 	out := Top{
@@ -124,6 +159,7 @@ func NewTop(nodes []client.NodeTop) Top {
 		UnderWay:  []UnderWay{},
 		AllShards: sumAllShardLoads(nodes),
 	}
+	keys := map[string]*load{}
 	folders := map[string]*load{}
 	users := map[string]*load{}
 
@@ -142,6 +178,9 @@ func NewTop(nodes []client.NodeTop) Top {
 			user := hostOf(s.User)
 			loadOf(folders, parentFolder(s.Key)).add(user, calls, bytes)
 			loadOf(users, user).add(user, calls, bytes)
+			if s.Key != "" && !slices.Contains(rangeOps, s.Op) {
+				loadOf(keys, s.Key).add(user, calls, bytes)
+			}
 		}
 
 		for _, w := range node.UnderWay {
@@ -162,6 +201,7 @@ func NewTop(nodes []client.NodeTop) Top {
 
 	mergeSmallFolders(folders, minShownShare*out.CallsPerSecond)
 
+	out.Keys = hotKeys(keys, out.CallsPerSecond)
 	out.Prefixes = sortByCalls(folders, out.CallsPerSecond)
 	out.Users = sortByCalls(users, out.CallsPerSecond)
 	for i := range out.Users {

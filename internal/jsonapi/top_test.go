@@ -1,6 +1,7 @@
 package jsonapi
 
 import (
+	"encoding/json"
 	"errors"
 	"fmt"
 	"testing"
@@ -39,5 +40,28 @@ func TestTop(t *testing.T) {
 	}
 	if len(top.UnderWay) != 2 || top.UnderWay[0].Node != "n2" || top.UnderWay[0].Milliseconds != 1000 {
 		t.Errorf("under way: %+v", top.UnderWay)
+	}
+}
+
+// TestHotKeys: a key with at least 5% of the requests of all nodes is hot, and still counts toward its prefix. The start of a range
+// and a hidden key are not.
+func TestHotKeys(t *testing.T) {
+	node := client.NodeTop{Window: time.Second, Samples: []client.RequestSample{
+		{Op: "get", Key: "users/hot", User: "web", Calls: 30, Bytes: 10},
+		{Op: "put", Key: "users/\xff", User: "batch", Calls: 6},
+		{Op: "get", Key: "users/cold", Calls: 4},
+		{Op: "range", Key: "users/", Calls: 30},
+		{Op: "get", Calls: 30},
+	}}
+	top := NewTop([]client.NodeTop{node, node})
+
+	got, err := json.Marshal(top.Keys)
+	const want = `[{"key":"users/hot","user":"web","calls_per_second":60,"bytes_per_second":600,"share":0.3},` +
+		`{"key_base64":"dXNlcnMv/w==","user":"batch","calls_per_second":12,"bytes_per_second":0,"share":0.06}]`
+	if err != nil || string(got) != want {
+		t.Errorf("got %s and error %v, want %s", got, err, want)
+	}
+	if first := top.Prefixes[0]; first.Prefix != "users/" || first.Share != 0.7 {
+		t.Errorf("got %+v, want users/ with a share of 0.7", first)
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -55,6 +56,14 @@ func (c *Cluster) RunOnLeader(ctx context.Context, era uint32, slotID uint16, pi
 	return r.runOnLeader(slotID, pinned, rpc)
 }
 
+// ReadOnLeader is RunOnLeader for a read of one slot that has a Trace of its own, with the name op.
+func (c *Cluster) ReadOnLeader(ctx context.Context, op string, era uint32, slotID uint16, rpc leaderCall) error {
+	ctx, finish := c.StartTrace(ctx, op, true /* oneShard */)
+	err := c.RunOnLeader(ctx, era, slotID, nil /* pinned */, rpc)
+	finish(err)
+	return err
+}
+
 // QueryLeader is RunOnLeader for one RPC of an operation that was admitted before.
 func (c *Cluster) QueryLeader(ctx context.Context, sh *Shard, rpc leaderCall) error {
 	return c.NewRetry(ctx).queryLeader(sh, rpc)
@@ -76,6 +85,7 @@ func (r *Retry) queryLeader(sh *Shard, rpc leaderCall) error {
 
 // Operation is a write, or a read-only transaction, that is sent in an RPC of its own.
 type Operation struct {
+	Name         string // for its Trace; if empty, it has none
 	Key          []byte // used to resolve an unknown outcome; defaults to any key in Slot
 	Slot         uint16 // routes the operation to the slot's owner
 	Shard        *Shard // if set, the target shard regardless of slot ownership
@@ -87,7 +97,13 @@ type Operation struct {
 
 // Execute executes op on the leader of its shard. All attempts share one identity, which rpc must send, so the cluster
 // executes a write at most once.
-func (c *Cluster) Execute(ctx context.Context, op Operation, rpc attemptFunc) error {
+func (c *Cluster) Execute(ctx context.Context, op Operation, rpc attemptFunc) (err error) {
+	if op.Name != "" {
+		var finish func(error)
+		ctx, finish = c.StartTrace(ctx, op.Name, true /* oneShard */)
+		defer func() { finish(err) }()
+	}
+
 	cl := &call{
 		kind:         opDelete, // stands in for any write: rpc builds the actual request
 		slot:         op.Slot,
@@ -168,7 +184,9 @@ func (r *Retry) runOnLeader(slotID uint16, pinned *Shard, rpc leaderCall) error 
 		if err != nil {
 			return err
 		}
+		sentAt := time.Now()
 		header, err := r.attemptAt(rep, sh, rpc)
+		r.cluster.TraceResponse(r.Ctx, sentAt, header)
 		if err == nil {
 			rep.Node.ObserveHeader(header)
 			return nil

@@ -2,7 +2,9 @@ package cluster
 
 import (
 	"context"
+	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -30,22 +32,67 @@ type TracePart struct {
 	Limit      string
 }
 
+// maxTraceParts is the number of parts from which a trace sums them up by phase. A range has some for each of its pages.
+const maxTraceParts = 256
+
 // traceRecorder collects the Trace of an operation. It is nil without Config.Trace.
+//
+// The attempts of an operation on several shards overlap. Each accounts for the time since the previous one has ended, so the
+// slowest gets most of it.
 type traceRecorder struct {
+	report func(Trace)
+
+	mu sync.Mutex // guards the fields below during attempts
 	Trace
-	report      func(Trace)
 	lastPartEnd time.Duration // end of the last part, since the operation began
+	isClosed    bool          // takes no more attempts: a latch may be released in the background, with the operation's context
 }
 
 // startTrace begins the Trace of an operation.
-func (c *Cluster) startTrace(ctx context.Context, cl *call) *traceRecorder {
+func (c *Cluster) startTrace(ctx context.Context, op string) *traceRecorder {
 	if c.cfg.Trace == nil {
 		return nil
 	}
 	return &traceRecorder{
-		Trace:  Trace{Op: cl.kind.String(), Began: time.Now()},
+		Trace:  Trace{Op: op, Began: time.Now()},
 		report: func(t Trace) { c.cfg.Trace(ctx, t) },
 	}
+}
+
+type traceKey struct{}
+
+// StartTrace begins the Trace of an operation that is not a batched call. It covers all RPCs to leaders and batched reads that use
+// the returned context. The caller must call finish once. The trace names a shard only if oneShard is set.
+func (c *Cluster) StartTrace(ctx context.Context, op string, oneShard bool) (_ context.Context, finish func(error)) {
+	t := c.startTrace(ctx, op)
+	if t == nil {
+		return ctx, func(error) {}
+	}
+	return context.WithValue(ctx, traceKey{}, t), func(err error) {
+		t.mu.Lock()
+		t.isClosed = true
+		t.mu.Unlock()
+
+		if !oneShard {
+			t.Shard = 0
+		}
+		t.addPart("client", time.Since(t.Began))
+		t.finish(err)
+	}
+}
+
+// traceOf returns the trace that StartTrace has begun for a context, or nil.
+func (c *Cluster) traceOf(ctx context.Context) *traceRecorder {
+	if c.cfg.Trace == nil {
+		return nil
+	}
+	t, _ := ctx.Value(traceKey{}).(*traceRecorder)
+	return t
+}
+
+// TraceResponse adds the wait for a response to the trace of ctx, if there is one. h is nil if none has arrived.
+func (c *Cluster) TraceResponse(ctx context.Context, waitBegan time.Time, h *kvdpb.ResponseHeader) {
+	c.traceOf(ctx).addAttempt(waitBegan, h)
 }
 
 func (k opKind) String() string {
@@ -80,11 +127,41 @@ func (t *traceRecorder) addPart(name string, end time.Duration) {
 	}
 }
 
+// sumUpParts leaves one part for each phase, limit and follower, with their total duration.
+func (t *traceRecorder) sumUpParts() {
+	var sums []TracePart
+	for _, p := range t.Parts {
+		i := slices.IndexFunc(sums, func(sum TracePart) bool {
+			return sum.Name == p.Name && sum.Limit == p.Limit && sum.Follower == p.Follower && sum.FollowerAt == p.FollowerAt
+		})
+		if i < 0 {
+			sums = append(sums, p)
+		} else {
+			sums[i].Took += p.Took
+		}
+	}
+
+	var end time.Duration
+	for i := range sums {
+		sums[i].After = end
+		end += sums[i].Took
+	}
+	t.Parts = sums
+}
+
 // addAttempt adds the parts of an attempt that has just ended. sent is zero if it was never sent, and h is nil if it
 // got no response.
 func (t *traceRecorder) addAttempt(sent time.Time, h *kvdpb.ResponseHeader) {
 	if t == nil {
 		return
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.isClosed {
+		return
+	}
+	if len(t.Parts) >= maxTraceParts {
+		t.sumUpParts()
 	}
 
 	now := time.Since(t.Began)
@@ -148,6 +225,11 @@ func microseconds(n uint64) time.Duration { return time.Duration(n) * time.Micro
 // addAbandoned adds an attempt that was interrupted by the operation's context. sent is true if it was added to a message.
 func (t *traceRecorder) addAbandoned(sent bool) {
 	if t == nil {
+		return
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.isClosed {
 		return
 	}
 	if sent {

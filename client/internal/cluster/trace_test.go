@@ -72,3 +72,32 @@ func TestTraceOfAdmission(t *testing.T) {
 		})
 	}
 }
+
+// TestTraceOfManyPages: the parts of a long range are bounded, and keep the total of each phase.
+func TestTraceOfManyPages(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const pages = 10 * maxTraceParts
+		tr := &traceRecorder{Trace: Trace{Began: time.Now()}}
+		for range pages {
+			sent := time.Now()
+			time.Sleep(3 * time.Millisecond)
+			tr.addAttempt(sent, &kvdpb.ResponseHeader{Took: &kvdpb.Took{Node: 1000}})
+		}
+
+		var end time.Duration
+		totals := make(map[string]time.Duration)
+		for _, p := range tr.Parts {
+			if p.After != end {
+				t.Fatalf("%s begins at %v, want %v", p.Name, p.After, end)
+			}
+			end += p.Took
+			totals[p.Name] += p.Took
+		}
+		if len(tr.Parts) > maxTraceParts+1 {
+			t.Errorf("got %d parts, want about %d at most", len(tr.Parts), maxTraceParts)
+		}
+		if totals["network"] != 2*pages*time.Millisecond || totals["node"] != pages*time.Millisecond {
+			t.Errorf("got %v, want 2 ms in the network and 1 ms on the node for each of %d pages", totals, pages)
+		}
+	})
+}

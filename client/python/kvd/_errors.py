@@ -30,7 +30,7 @@ class Error(Exception):
         super().__init__(f"{reason}: {message}")
         self.reason = reason
         self.retryable = retryable and reason != "answer_lost"  # the write was applied
-        self.key = key  # the counter, if the reason is "out_of_bounds"
+        self.key = key  # the counter that is out of bounds, or a key on which a transaction has conflicted
         self._message = message
 
     def __reduce__(self) -> tuple[Any, ...]:

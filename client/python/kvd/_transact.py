@@ -14,6 +14,7 @@ from ._request import _Request
 from ._results import Lock, Message
 from ._runtime import _T
 from ._scopes import _also_within
+from ._timeouts import _Attempts
 from ._transaction import _TransactionState
 from ._transport import _Transport
 
@@ -23,13 +24,29 @@ async def _transact(
 ) -> _T:
     fences = _fences(locks)
     transport = transport.within(transport.call_timeout)
-    latch, conflicts = None, 0
+    attempts = _Attempts(transport)
+    try:
+        return await _attempt_until_commit(transport, fn, fences, is_async, attempts)
+    except Error as error:
+        if error.reason == "unavailable" and attempts.has_run_past_deadline():
+            restated = await attempts.late_run_error()
+            restated.status = error.status
+            raise restated from error
+        raise
+
+
+async def _attempt_until_commit(
+    transport: _Transport, fn: Callable[[_TransactionState], Awaitable[_T]], fences: Sequence[Json], is_async: bool,
+    attempts: _Attempts,
+) -> _T:
+    latch = None
     while True:
         state, started = _TransactionState(transport, is_async), time.monotonic()
         try:
             result = await _run_attempt(transport, fn, state)
-        except Exception:
+        except Exception as error:
             returned = time.monotonic()
+            attempts.note_run(started, returned, error)
             # The reads are not from one snapshot. The exception counts only if they were consistent.
             if await _commit(transport, [], state.compares, (), latch) is not None:
                 raise
@@ -40,6 +57,7 @@ async def _transact(
             raise
         else:
             returned = time.monotonic()
+            attempts.note_run(started, returned)
             with state.restating_bounds(), _also_within(state.scopes):
                 results = await _commit(transport, state.ops(), state.compares, fences, latch)
             if results is not None:
@@ -47,18 +65,18 @@ async def _transact(
                 return result
             # A lost message fails the commit like a conflict, but no retry can help.
             # Renewing a batch is a large write, so it first retries with a latch, which rules out a conflict.
-            if conflicts or len(state.acks) == 1:
+            if attempts.conflicts or len(state.acks) == 1:
                 await _require_taken(transport, state.acks)
 
-        conflicts += 1
+        attempts.note_conflict(state.compares)
         # Without a latch, the commit has mostly waited for its turn, and a lost client must not hold a long latch.
         took = (time.monotonic() if latch else returned) - started
         latch = await _await_turn(transport, state, took, had_latch=bool(latch))
         if not latch:
-            await transport.back_off(conflicts)
+            await transport.back_off(attempts.conflicts)
         if time.monotonic() >= transport.deadline:
             await _release_latch(transport, latch)
-            raise Error("conflict", f"all {conflicts} attempts have conflicted with other writers; nothing was written")
+            raise await attempts.conflict_error()
 
 
 async def _run_attempt(

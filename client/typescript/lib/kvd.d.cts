@@ -568,7 +568,7 @@ export declare class KvdError extends Error {
     readonly retryable: boolean;
     /** The revision of the key whose condition has failed, or the oldest one that is not compacted. */
     readonly revision?: number;
-    /** The counter, if the reason is "out_of_bounds". */
+    /** The counter that is out of bounds, or a key on which a transaction has conflicted. */
     readonly key?: string;
     constructor(reason: string, message: string, retryable?: boolean, revision?: number, key?: string);
 }

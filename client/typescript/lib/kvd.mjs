@@ -98,7 +98,7 @@ export class KvdError extends Error {
     retryable;
     /** The revision of the key whose condition has failed, or the oldest one that is not compacted. */
     revision;
-    /** The counter, if the reason is "out_of_bounds". */
+    /** The counter that is out of bounds, or a key on which a transaction has conflicted. */
     key;
     constructor(reason, message, retryable = false, revision, key) {
         super(`${reason}: ${message}`);
@@ -3878,6 +3878,79 @@ class TransactionRun {
 function ttlConflict(key) {
     return new TypeError(`${JSON.stringify(key)} has both a put with keepTtl and an increment with a TTL: give the put a ttl instead`);
 }
+// Explains why a transaction has run out of time: a key on which it kept conflicting, or a slow function.
+const CONFLICT_SEARCH_MS = 2000; // after the deadline
+const MAX_KEY_IN_ERROR = 64; // characters
+/** What the runs of one transaction have spent its time on. */
+class RunHistory {
+    #cluster;
+    #scope;
+    #timeoutMs;
+    #conflicts = 0;
+    #started = 0;
+    #returned = 0;
+    #failure;
+    #compares = [];
+    constructor(cluster, scope) {
+        this.#cluster = cluster;
+        this.#scope = scope;
+        this.#timeoutMs = scope.leftMs;
+    }
+    noteRun(started, returned, outcome) {
+        this.#started = started;
+        this.#returned = returned;
+        this.#failure = outcome.status === "rejected" ? outcome.reason : undefined;
+    }
+    noteConflict(compares) {
+        this.#conflicts++;
+        this.#compares = compares;
+    }
+    /** If the function has had most of the time and still missed the deadline, earlier conflicts are not to blame. */
+    get wasTooSlow() {
+        const { deadline } = this.#scope;
+        return this.#returned >= deadline && (this.#conflicts === 0 || deadline - this.#started > this.#timeoutMs / 2);
+    }
+    /** The reason is "conflict" after any conflict. */
+    async timeoutError() {
+        const { key, job } = await this.#findConflict();
+        const attempts = this.#conflicts === 1 ? "1 attempt" : `${this.#conflicts} attempts`;
+        const where = (key ? ` on key ${quoteKey(key)}` : "") + (job ? ` of job ${JSON.stringify(job)}` : "");
+        const conflicts = `${attempts} conflicted with other writers${where}`;
+        const times = `its function ran for ${this.#lastRun}, and the timeout is ${secondsText(this.#timeoutMs)}`;
+        const cause = this.wasTooSlow
+            ? `the transaction was too slow: ${times}${this.#conflicts > 0 ? ` (after ${conflicts})` : ""}`
+            : `${conflicts}, and the function last ran for ${this.#lastRun}`;
+        const failure = this.#failure instanceof Error ? ` (the function failed: ${this.#failure.message})` : "";
+        const message = `${cause}; nothing was written${failure}`;
+        if (this.#conflicts === 0)
+            return new KvdError("unavailable", message, true);
+        return new KvdError("conflict", message, false, undefined, key);
+    }
+    get #lastRun() {
+        return secondsText(this.#returned - this.#started);
+    }
+    /** A failed commit does not say which comparison has failed, because most conflicts end in a retry. */
+    async #findConflict() {
+        const compares = this.#compares;
+        const [first] = compares;
+        if (!first)
+            return {};
+        if (compares.length === 1 && "key" in first)
+            return { key: first.key };
+        const call = { method: "POST", route: "/v1/conflicts", body: encodeTxn([], { compares }), isRepeatable: true };
+        const scope = new Scope(CONFLICT_SEARCH_MS, this.#scope.signal);
+        // The nodes of 1.5 lack the route, and the conflict matters more than its key.
+        return this.#cluster.send(call, scope).catch(() => ({}));
+    }
+}
+function secondsText(ms) {
+    return `${(ms / 1000).toFixed(1)} s`;
+}
+function quoteKey(key) {
+    const chars = [...key];
+    const show = (char) => isWellFormed(char) ? JSON.stringify(char).slice(1, -1) : `\\x${keyBytes(char).toString("hex")}`;
+    return `"${chars.slice(0, MAX_KEY_IN_ERROR).map(show).join("")}${chars.length > MAX_KEY_IN_ERROR ? "..." : ""}"`;
+}
 // Optimistic transactions. After a conflict, a latch gives the next run its turn on the keys.
 async function runTransaction(cluster, fn, options) {
     checkCallback("the first argument of transact", fn);
@@ -3885,13 +3958,16 @@ async function runTransaction(cluster, fn, options) {
     const fences = toFences(options.fences);
     const scope = cluster.scope(options);
     scope.signal?.throwIfAborted();
+    const history = new RunHistory(cluster, scope);
     let latch;
     for (let conflicts = 0;; conflicts++) {
         const started = performance.now();
         const tx = new TransactionRun(cluster, scope);
         const result = tx.run(fn);
-        const [{ status }] = await Promise.allSettled([result]);
+        const [outcome] = await Promise.allSettled([result]);
+        const { status } = outcome;
         const returned = performance.now();
+        history.noteRun(started, returned, outcome);
         // An exception may stem from reads that never held together, so it counts only if they are still current.
         const ops = status === "fulfilled" ? tx.ops : [];
         const acks = status === "fulfilled" ? tx.acks : [];
@@ -3908,17 +3984,20 @@ async function runTransaction(cluster, fn, options) {
         const mayShare = !isRepeatable && !latch;
         const commit = { method: "POST", route: "/v1/txn", params: { latch }, body, isRepeatable, mayShare };
         const response = withFences([...tx.fences], () => cluster.send(commit, scope));
-        const { succeeded, results } = await response.catch((error) => {
+        const { succeeded, results } = await response.catch(async (error) => {
             if (hasReason(error, "conflict"))
                 return { succeeded: false, results: [] };
-            const hasTimedOut = conflicts > 0 && scope.isOver && hasReason(error, "unavailable");
-            throw hasTimedOut ? conflictError(conflicts) : tx.restateBounds(error);
+            const hasTimedOut = scope.isOver && hasReason(error, "unavailable");
+            if (hasTimedOut && (conflicts > 0 || history.wasTooSlow))
+                throw await history.timeoutError();
+            throw tx.restateBounds(error);
         });
         if (succeeded) {
             if (status === "fulfilled")
                 tx.recordCommit(results);
             return result;
         }
+        history.noteConflict(tx.compares);
         // Without a latch, the commit has mostly waited for its turn, and a lost client must not hold a long latch.
         const tookMs = (latch ? performance.now() : returned) - started;
         // A lost message fails the commit like a conflict, but no retry can help.
@@ -3932,7 +4011,7 @@ async function runTransaction(cluster, fn, options) {
             await scope.backOff(conflicts);
         scope.signal?.throwIfAborted();
         if (scope.isOver)
-            throw conflictError(conflicts + 1);
+            throw await history.timeoutError();
     }
 }
 /** Renews the messages of each queue together. */
@@ -3952,9 +4031,6 @@ async function requireTaken(cluster, acks, scope) {
 /** Replaces an increment with another write of its key. */
 function withoutIncrement(op) {
     return "increment" in op && "key" in op.increment ? { delete: { key: op.increment.key } } : op;
-}
-function conflictError(conflicts) {
-    return new KvdError("conflict", `the transaction has timed out after ${conflicts} conflicts, and wrote nothing`);
 }
 /** Waits for a turn on the keys of a failed transaction. The comparisons keep a commit correct without one. */
 async function acquireLatch(cluster, body, tookMs, scope) {

@@ -7,6 +7,7 @@ import { hasReason, isRetryable, KvdError } from "./errors.js";
 import { withFences } from "./fences.js";
 import type { Scope } from "./scope.js";
 import { beginAck } from "./taken.js";
+import { RunHistory } from "./timeouts.js";
 import { type TransactionBody, TransactionRun } from "./transaction.js";
 import type { FenceOptions, Op, TxnResult } from "./types.js";
 import { batchCall, MAX_BATCH } from "./waits.js";
@@ -18,13 +19,16 @@ export async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>
   const scope = cluster.scope(options);
   scope.signal?.throwIfAborted();
 
+  const history = new RunHistory(cluster, scope);
   let latch: string | undefined;
   for (let conflicts = 0; ; conflicts++) {
     const started = performance.now();
     const tx = new TransactionRun(cluster, scope);
     const result = tx.run(fn);
-    const [{ status }] = await Promise.allSettled([result]);
+    const [outcome] = await Promise.allSettled([result]);
+    const { status } = outcome;
     const returned = performance.now();
+    history.noteRun(started, returned, outcome);
 
     // An exception may stem from reads that never held together, so it counts only if they are still current.
     const ops = status === "fulfilled" ? tx.ops : [];
@@ -42,16 +46,18 @@ export async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>
     const mayShare = !isRepeatable && !latch;
     const commit = { method: "POST", route: "/v1/txn", params: { latch }, body, isRepeatable, mayShare };
     const response = withFences([...tx.fences], () => cluster.send<TxnResult>(commit, scope));
-    const { succeeded, results } = await response.catch((error) => {
+    const { succeeded, results } = await response.catch(async (error) => {
       if (hasReason(error, "conflict")) return { succeeded: false, results: [] };
-      const hasTimedOut = conflicts > 0 && scope.isOver && hasReason(error, "unavailable");
-      throw hasTimedOut ? conflictError(conflicts) : tx.restateBounds(error);
+      const hasTimedOut = scope.isOver && hasReason(error, "unavailable");
+      if (hasTimedOut && (conflicts > 0 || history.wasTooSlow)) throw await history.timeoutError();
+      throw tx.restateBounds(error);
     });
     if (succeeded) {
       if (status === "fulfilled") tx.recordCommit(results);
       return result;
     }
 
+    history.noteConflict(tx.compares);
     // Without a latch, the commit has mostly waited for its turn, and a lost client must not hold a long latch.
     const tookMs = (latch ? performance.now() : returned) - started;
 
@@ -64,7 +70,7 @@ export async function runTransaction<T>(cluster: Cluster, fn: TransactionBody<T>
     latch = await acquireLatch(cluster, latched, tookMs, scope);
     if (!latch) await scope.backOff(conflicts);
     scope.signal?.throwIfAborted();
-    if (scope.isOver) throw conflictError(conflicts + 1);
+    if (scope.isOver) throw await history.timeoutError();
   }
 }
 
@@ -85,10 +91,6 @@ async function requireTaken(cluster: Cluster, acks: TransactionRun["acks"], scop
 /** Replaces an increment with another write of its key. */
 function withoutIncrement(op: Op): Op {
   return "increment" in op && "key" in op.increment ? { delete: { key: op.increment.key } } : op;
-}
-
-function conflictError(conflicts: number): KvdError {
-  return new KvdError("conflict", `the transaction has timed out after ${conflicts} conflicts, and wrote nothing`);
 }
 
 /** Waits for a turn on the keys of a failed transaction. The comparisons keep a commit correct without one. */

@@ -241,6 +241,22 @@ paths:
         key for the next one in the header Next-Idempotency-Key.
       parameters: [{$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The key, content: {application/json: {schema: {$ref: "#/components/schemas/IssuedKey"}}}}, default: {$ref: "#/components/responses/error"}}
+  /conflicts:
+    parameters: [{$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: findConflict
+      summary: Find a key on which a transaction has conflicted
+      description: |
+        The body is a transaction whose comparisons have failed. It is not executed. The response names a key that fails one of
+        them now, and is empty if there is none. Comparisons of values are not checked.
+      parameters: [{$ref: "#/components/parameters/idempotency-key"}]
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {$ref: "#/components/schemas/Txn"}
+            example: {if: [{key: "{a}x", mod_revision: 1}]}
+      responses: {"200": {description: The key, content: {application/json: {schema: {$ref: "#/components/schemas/Conflict"}}}}, default: {$ref: "#/components/responses/error"}}
   /latches:
     parameters: [{$ref: "#/components/parameters/timeout"}]
     post:
@@ -623,8 +639,8 @@ paths:
     parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
       operationId: getTop
-      summary: List hot prefixes, top users and in-flight requests
-      responses: {"200": {description: "Load by prefix and user, and the in-flight requests", content: {application/json: {schema: {$ref: "#/components/schemas/Top"}}}}, default: {$ref: "#/components/responses/error"}}
+      summary: List hot keys, hot prefixes, top users and in-flight requests
+      responses: {"200": {description: "Load by key, prefix and user, and the in-flight requests", content: {application/json: {schema: {$ref: "#/components/schemas/Top"}}}}, default: {$ref: "#/components/responses/error"}}
   /archives:
     parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
@@ -699,7 +715,7 @@ components:
             reason: {type: string, description: "A machine-readable code, such as condition_failed"}
             message: {type: string, description: A human-readable description}
             revision: {type: integer, format: int64, description: "The revision of the key whose condition failed, or the oldest available revision"}
-            key: {type: string, description: The counter that is out of bounds}
+            key: {type: string, description: "The counter that is out of bounds, or a key that has conflicted"}
             key_base64: {type: string, description: Replaces key if it is not UTF-8}
     KeyValue:
       type: object
@@ -991,6 +1007,12 @@ components:
         body: {type: string, description: A TxnResult or an Error as JSON text}
         next_idempotency_key: {type: string, description: Its header Next-Idempotency-Key}
     IssuedKey: {type: object, required: [key], properties: {key: {type: string}}}
+    Conflict:
+      type: object
+      properties:
+        key: {type: string}
+        key_base64: {type: string, description: Replaces key if it is not UTF-8}
+        job: {type: string, description: "The name of the job, if the key is its record"}
     Latch: {type: object, required: [latch], properties: {latch: {type: string}}}
     Lease: {type: object, required: [lease, ttl_s], properties: {lease: {type: string}, ttl_s: {type: number}}}
     LeaseDetails:
@@ -1388,6 +1410,19 @@ components:
         calls_per_second: {type: number}
         nodes: {type: integer, format: int64, description: The number of nodes that responded}
         problems: {type: array, items: {type: object, properties: {node: {type: string}, problem: {type: string}}}}
+        keys:
+          type: array
+          description: The keys that the caller may read and that have at least 5% of all requests, busiest first
+          items:
+            type: object
+            required: [user, calls_per_second, bytes_per_second, share]
+            properties:
+              key: {type: string, description: Truncated to 256 bytes}
+              key_base64: {type: string, description: Replaces key if it is not UTF-8}
+              user: {type: string, description: The user with the most requests}
+              calls_per_second: {type: number}
+              bytes_per_second: {type: number}
+              share: {type: number, description: "The fraction of all requests, from 0 to 1"}
         prefixes: {$ref: "#/components/schemas/Busy"}
         users: {$ref: "#/components/schemas/Busy"}
         all_shards:
@@ -1409,7 +1444,7 @@ components:
             properties:
               ms: {type: number}
               op: {type: string}
-              key: {type: string, description: The first key in the request}
+              key: {type: string, description: "The first key in the request, if the caller may read it"}
               calls: {type: integer, format: int64}
               user: {type: string}
               node: {type: string}

@@ -116,6 +116,13 @@ var routes = []route{
 	},
 	{
 		method:       http.MethodPost,
+		path:         "conflicts",
+		accessesData: true,
+		maxBody:      maxTxnBody,
+		serve:        findConflict,
+	},
+	{
+		method:       http.MethodPost,
 		path:         "latches",
 		accessesData: true,
 		params:       []string{"expected", "since"},

@@ -80,6 +80,29 @@ func executeTxn(ctx context.Context, c *call) error {
 	return nil
 }
 
+type conflictResponse struct {
+	Key       *string `json:"key,omitempty"`
+	KeyBase64 string  `json:"key_base64,omitempty"`
+	Job       string  `json:"job,omitempty"`
+}
+
+// findConflict names a key that fails a comparison of the transaction in the body.
+func findConflict(ctx context.Context, c *call) error {
+	_, txn, err := c.parseTxn(ctx)
+	if err != nil {
+		return err
+	}
+	key, job, err := txn.FindConflict(ctx, c.client)
+	if err != nil {
+		return err
+	}
+	if key == "" {
+		return c.respond(conflictResponse{})
+	}
+	name := jsonapi.NewKeyValue(client.KeyValue{Key: key}, false /* withValue */, jsonapi.ValueForm{})
+	return c.respond(conflictResponse{Key: name.Key, KeyBase64: name.KeyBase64, Job: job})
+}
+
 type latchResponse struct {
 	Latch client.LatchHandle `json:"latch"`
 }

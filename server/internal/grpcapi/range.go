@@ -29,7 +29,7 @@ import (
 // Range implements kvdpb.KVServer. It keeps one page in memory at a time, and relies on the stream's flow control for
 // backpressure.
 func (s *kvService) Range(req *kvdpb.RangeRequest, stream kvdpb.KV_RangeServer) error {
-	r, err := s.sendRange(req, stream)
+	r, err := s.sendRange(req, newTimedRangeStream(stream))
 	if err != nil {
 		return s.statusError(withOwnedSlots(err, r), r)
 	}

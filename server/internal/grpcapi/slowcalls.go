@@ -160,6 +160,35 @@ func (s *service) measureCall(ctx context.Context, req any, info *grpc.UnaryServ
 	return resp, err
 }
 
+// timedRangeStream adds the node's time to each response of a range. Only the first one has the times of the steps.
+type timedRangeStream struct {
+	kvdpb.KV_RangeServer
+	ctx   context.Context //nolint:containedctx // scoped to the stream
+	call  *replica.Call   // nil after the first response
+	began time.Time       // when the work on the next response began
+}
+
+func newTimedRangeStream(stream kvdpb.KV_RangeServer) *timedRangeStream {
+	call := replica.CallOf(stream.Context())
+	return &timedRangeStream{KV_RangeServer: stream, ctx: replica.WithCall(stream.Context(), call), call: call, began: time.Now()}
+}
+
+func (s *timedRangeStream) Context() context.Context { return s.ctx }
+
+func (s *timedRangeStream) Send(resp *kvdpb.RangeResponse) error {
+	elapsed := time.Since(s.began)
+	if s.call != nil {
+		resp.Header.Took = stepTimes(s.call, elapsed)
+		s.call = nil
+	} else {
+		resp.Header.Took = &kvdpb.Took{Node: uint64(elapsed.Microseconds())}
+	}
+
+	err := s.KV_RangeServer.Send(resp)
+	s.began = time.Now()
+	return err
+}
+
 func sizeOf(message any) int {
 	if m, ok := message.(proto.Message); ok {
 		return proto.Size(m)

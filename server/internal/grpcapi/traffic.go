@@ -7,8 +7,10 @@ import (
 	"slices"
 	"sync"
 	"time"
+	"unicode/utf8"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/server/internal/authz"
 	"github.com/kvd-io/kvd/shard/replica"
 )
 
@@ -80,7 +82,7 @@ func (t *traffic) removeCall(c *activeCall, now time.Time, completed int, size f
 		i := rand.IntN(c.callCount)
 		target := c.targetOfCall(i)
 		s.Op = target.op
-		s.Key = target.firstKey()
+		s.Key = target.randomKey()
 		s.User = c.call.User
 		s.Bytes = uint64(size(i))
 	}
@@ -162,7 +164,38 @@ func (t callTarget) firstKey() []byte {
 	case len(t.ranges) > 0:
 		key = t.ranges[0][0]
 	}
-	return bytes.Clone(key[:min(len(key), maxSampleKeyBytes)])
+	return cutKey(key)
+}
+
+// randomKey is like firstKey, but gives each key the same chance: the hot key of a transaction need not be its first.
+func (t callTarget) randomKey() []byte {
+	if len(t.keys) < 2 {
+		return t.firstKey()
+	}
+	return cutKey(t.keys[rand.IntN(len(t.keys))])
+}
+
+// cutKey returns a copy of up to maxSampleKeyBytes of a key. Text is cut between two characters, so that it stays valid UTF-8.
+func cutKey(key []byte) []byte {
+	end := min(len(key), maxSampleKeyBytes)
+	for end < len(key) && end > maxSampleKeyBytes-utf8.UTFMax && !utf8.RuneStart(key[end]) {
+		end--
+	}
+	return bytes.Clone(key[:end])
+}
+
+// hideUnreadableKeys removes the keys that the caller may not read from a report. Their load still counts.
+func hideUnreadableKeys(report *kvdpb.GetTopResponse, c *authz.Caller) {
+	for i, s := range report.Samples {
+		if !c.MayAccessKey(authz.ReadGrant, s.Key) { // other reports share the sample, so it must not change
+			report.Samples[i] = &kvdpb.CallSample{Op: s.Op, User: s.User, Calls: s.Calls, Bytes: s.Bytes}
+		}
+	}
+	for _, call := range report.UnderWay {
+		if !c.MayAccessKey(authz.ReadGrant, call.Key) {
+			call.Key = nil
+		}
+	}
 }
 
 // targetInBatch returns the target of the i-th operation of a message. Shard reads never share a message with other

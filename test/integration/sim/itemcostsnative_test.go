@@ -110,6 +110,7 @@ func measureKeys(l *itemLab) {
 	l.row("HTTP listKeys, a search", l.request(HTTPPort, "GET keys?prefix=k/&contains=item"))
 	l.summary("HTTP listKeys, a count", l.total("GET keys?prefix=k/&count_only", "count"))
 	l.row("HTTP getUsage", l.request(HTTPPort, "GET usage?prefix=k/"))
+	l.row("HTTP findConflict", l.request(HTTPPort, `POST conflicts {"if":`+jsonItems(`{"key":%q,"version":0}`, keys)+"}"))
 	l.row("HTTP acquireLatch", l.request(HTTPPort, "POST latches "+puts))
 
 	changed := fmt.Sprint("changed", l.n)

@@ -58,7 +58,10 @@ func (s *swarm) reportOutage(err error) {
 	}
 }
 
-// boundCalls limits the latency of each call of a Go client. Only lock requests may wait longer.
+// pointOps are the operations whose latency depends neither on the amount of data, nor on the caller, nor on the holder of a lock.
+var pointOps = []string{"get", "put", "delete", "txn", "keep-alive"}
+
+// boundCalls limits the latency of each of the pointOps of a Go client.
 func (s *swarm) boundCalls(host string, cfg *client.Config) {
 	bound := s.maxCallTime()
 	if slices.Contains([]string{denseKeys, denseHolder, blindBursts, shop, shopManager}, strings.TrimRight(host, "0123456789")) {
@@ -68,13 +71,13 @@ func (s *swarm) boundCalls(host string, cfg *client.Config) {
 	// On a slow cluster, the default timeout would end a call before it reaches the bound.
 	cfg.Timeout = s.longCallTimeout()
 	cfg.Trace = func(_ context.Context, call client.Trace) {
-		if call.Op != "lock" && call.Took > bound {
+		if slices.Contains(pointOps, call.Op) && call.Took > bound {
 			s.reportMiss(fmt.Errorf("a %s of %s took %v without any fault, want at most %v: %+v", call.Op, host, call.Took, bound, call))
 		}
 	}
 }
 
-// boundDenseCall also covers ranges and whole Transact calls, which have no trace.
+// boundDenseCall also covers ranges and whole Transact calls.
 func (s *swarm) boundDenseCall(name string, took time.Duration) {
 	if took > s.maxDenseCallTime() {
 		s.reportMiss(fmt.Errorf("dense keys: %s took %v without any fault, want at most %v", name, took, s.maxDenseCallTime()))

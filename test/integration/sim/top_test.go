@@ -2,6 +2,7 @@ package sim
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -94,6 +95,64 @@ func TestAllShardLoadByPrefix(t *testing.T) {
 		}
 		if strings.Contains(metrics, "secret/") {
 			t.Error("the metrics name a prefix that the caller may not read")
+		}
+	})
+}
+
+// TestTopNamesHotKeys: top names a key with many reads, and one that transactions write last. It hides the keys that the caller may
+// not read, also in requests in flight, but not their load.
+func TestTopNamesHotKeys(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, _ *client.Client, _ *client.Map) {
+		ctx := t.Context()
+		admin := c.EnableAccessControl(ctx)
+		_, err := admin.Admin().UpdateRole(ctx, client.RoleChange{Name: "public", Grant: []client.Permission{{Kind: "read", Prefix: "public/"}}})
+		noError(t, err)
+		user, err := admin.Admin().UpdateUser(ctx, client.UserChange{Name: "ops", Create: true, AddRoles: []string{"operate", "public"}, Token: new(client.NewToken)})
+		noError(t, err)
+
+		// A sample has 256 bytes of a key, which would end within a character of this one.
+		long := "public/" + strings.Repeat("я", 200)
+		for i := range 100 {
+			_, err := admin.GetWithInfo(ctx, long)
+			noError(t, err)
+			time.Sleep(5 * time.Millisecond)
+			putBoth(t, admin, fmt.Sprint("secret/order/", i), "secret/latest")
+			time.Sleep(5 * time.Millisecond)
+		}
+
+		c.setSyncDelays(time.Second)
+		defer c.setSyncDelays(0)
+		var slowPut sync.WaitGroup
+		defer slowPut.Wait()
+		slowPut.Go(func() { put(t, admin, "secret/slow", "") })
+		time.Sleep(100 * time.Millisecond)
+
+		topFor := func(cl *client.Client) (top jsonapi.Top, keys []string) {
+			nodes, err := cl.Admin().Top(ctx)
+			noError(t, err)
+			top = jsonapi.NewTop(nodes)
+			for _, k := range top.Keys {
+				keys = append(keys, k.RawKey)
+			}
+			return top, keys
+		}
+		restricted, keys := topFor(c.Connect("ops", client.Config{Token: user.Token}))
+		if want := []string{long[:255]}; !slices.Equal(keys, want) {
+			t.Errorf("the operator sees the hot keys %q, want %q", keys, want)
+		}
+		if text := fmt.Sprintf("%+v", restricted); strings.Contains(text, "secret") || len(restricted.UnderWay) != 1 {
+			t.Errorf("the operator sees %s, want one request in flight and no secret key", text)
+		}
+		if !slices.ContainsFunc(restricted.Prefixes, func(e jsonapi.LoadEntry) bool { return e.Prefix == "" && e.Share > 0.4 }) {
+			t.Errorf("the operator sees the prefixes %+v, want half of the load under the others", restricted.Prefixes)
+		}
+
+		full, keys := topFor(admin)
+		if want := []string{long[:255], "secret/latest"}; !slices.Equal(keys, want) {
+			t.Errorf("the administrator sees the hot keys %q, want %q", keys, want)
+		}
+		if len(full.UnderWay) != 1 || full.UnderWay[0].Key != "secret/slow" {
+			t.Errorf("the administrator sees the requests %+v, want the slow put", full.UnderWay)
 		}
 	})
 }

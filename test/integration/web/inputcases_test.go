@@ -61,6 +61,9 @@ var inputCases = map[string]struct {
 	"executeTxnBatch": {`txn-batch?||{"txns":[{"body":"{\"then\":[{\"delete\":{\"key\":\"a\"}}]}"}]}`, map[string]string{
 		"body": `txn-batch||{"txns":[{"body":"{}"}]} -> txn-batch||{"txns":[{"body":"{\"then\":[{\"delete\":{\"key\":\"a\"}}]}"}]}`,
 	}},
+	"findConflict": {`conflicts?||{"if":[{"key":"a","version":0}]}`, map[string]string{
+		"body": `conflicts||{"if":[{"key":"a","version":0}]} -> conflicts||{"if":[{"key":"c","version":99}]}`,
+	}},
 	"issueIdempotencyKey": {base: "idempotency-keys?"},
 	"acquireLatch":        {base: `latches?||{"if":[{"key":"$UNIQUE","version":0}],"then":[{"delete":{"key":"$UNIQUE"}}]}`},
 	"releaseLatch":        {base: "latches/$LATCH?"},

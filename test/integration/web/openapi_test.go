@@ -250,6 +250,7 @@ POST /txn
 POST /txn
 POST /txn-batch
 POST /idempotency-keys
+POST /conflicts
 POST /latches expected
 POST /txn latch
 DELETE /latches/{id}

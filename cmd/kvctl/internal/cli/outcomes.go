@@ -133,6 +133,7 @@ var errorOutcomes = []Outcome{
 		AdviceArg: OldestReadableRevision,
 	},
 	{Matches: MatchesAny(client.ErrRevisionAhead), Advice: "omit the revision to read the current state"},
+	{Matches: MatchesAny(client.ErrConflict), Advice: "nothing was written: look for hot keys with 'kvctl top', or increase --timeout"},
 	{Matches: MatchesAny(client.ErrVoid), Advice: "nothing was written: retry, or increase --timeout"},
 	{
 		Matches: MatchesAny(client.ErrOverloaded),

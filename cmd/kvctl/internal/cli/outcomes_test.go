@@ -22,6 +22,7 @@ func TestAdviceForErrors(t *testing.T) {
 		{&fs.PathError{Op: "read", Path: "f", Err: missing}, "check the file path", ""},
 		{&fs.PathError{Op: "write", Path: "/dev/stdout", Err: missing}, "", "check the file path"},
 		{client.ErrUnavailable, "--endpoints", ""},
+		{&slowError{errors.Join(&client.ConflictError{Key: "k"}, client.ErrUnavailable)}, "kvctl top", "lost quorum"},
 		{&slowError{&client.UnreachableError{Node: "n2", Addr: "10.0.0.2:7400"}}, "--advertise-client", "lost quorum"},
 	} {
 		got := program.Advice("kvctl put", c.err)

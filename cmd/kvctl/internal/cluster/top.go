@@ -22,10 +22,11 @@ const (
 func newTop(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use:   "top",
-		Short: "Show load by prefix and user, and in-flight requests",
-		Long: "Show the key prefixes and users that generated the most load in the last 10 seconds, based on sampling, followed by\n" +
-			"the longest-running requests. Low-traffic prefixes are rolled up into their parent prefix or \"(others)\". Prefixes\n" +
-			"you do not have permission to read also count toward \"(others)\".\n\n" +
+		Short: "Show hot keys, load by prefix and user, and in-flight requests",
+		Long: "Show the keys, prefixes and users that generated the most load in the last 10 seconds, based on sampling, followed by\n" +
+			"the longest-running requests. Low-traffic prefixes are rolled up into their parent prefix or \"(others)\". Keys that\n" +
+			"you do not have permission to read are hidden, and also count toward \"(others)\".\n\n" +
+			"  HOT KEY         a key with at least 5% of all requests; a request for several keys counts toward a random one\n" +
 			"  SCATTER-GATHER  prefixes without a {tag}, whose range reads, deletes and watches fan out to every shard\n" +
 			"  WAITING FOR     what is blocking a request: a limit of the node (admission), a conflicting transaction (turn),\n" +
 			"                  earlier writes (queue), the leader's disk (log), or the named follower's disk or network\n" +
@@ -75,7 +76,14 @@ func printTop(a *cli.App, top jsonapi.Top) error {
 		return t.Flush()
 	}
 
+	var keys []jsonapi.LoadEntry
+	for _, k := range top.Keys {
+		keys = append(keys, jsonapi.LoadEntry{Prefix: k.RawKey, User: k.User, CallsPerSecond: k.CallsPerSecond, BytesPerSecond: k.BytesPerSecond, Share: k.Share})
+	}
 	prefixOf := func(e jsonapi.LoadEntry) string { return cmp.Or(cli.FormatCell(e.Prefix), "(others)") }
+	if err := printLoads("HOT KEY", keys, prefixOf, "USER"); err != nil {
+		return err
+	}
 	if err := printLoads("PREFIX", top.Prefixes, prefixOf, "USER"); err != nil {
 		return err
 	}

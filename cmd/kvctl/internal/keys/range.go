@@ -60,6 +60,7 @@ func newRange(a *cli.App) *cobra.Command {
 
 	f.AddFlags(cmd)
 	f.space.addFlag(cmd)
+	a.AddTraceFlag(cmd)
 	cmd.Flags().StringVar(&f.prefix, "prefix", "", "return keys with prefix `P`")
 	cmd.Flags().StringVar(&f.start, "start", "", "return keys starting at `S` (inclusive)")
 	cmd.Flags().StringVar(&f.end, "end", "", "return keys up to `E` (exclusive)")
