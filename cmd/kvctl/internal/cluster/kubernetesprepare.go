@@ -57,7 +57,7 @@ func newKubernetesPrepare(a *cli.App) *cobra.Command {
 		Short: "Prepare the cluster for a change to its StatefulSet",
 		Long: "Decommission the pods numbered REPLICAS and above, wait until they have left, and readmit lower-numbered pods that\n" +
 			"were removed. If the Service has no pods, do nothing. Without access to the cluster, fail if a pod would be removed.\n" +
-			"Also fail if the cluster cannot be upgraded one pod at a time, because it has not finalized the upgrade to " + release.Previous.String() + ".",
+			"Also fail if the cluster cannot be upgraded one pod at a time, because its feature level is too low.",
 		Args: cli.UsageArgs(cobra.ExactArgs(2)),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			r.statefulSet, err = newStatefulSet(args[0])

@@ -18,8 +18,7 @@ func newRebalance(a *cli.App) *cobra.Command {
 		Use:   "rebalance",
 		Short: "Rebalance slots across shards",
 		Long: "Move slots off overloaded shards or, if none are overloaded, spread slots evenly across all shards. This also\n" +
-			"enables automatic rebalancing whenever one shard carries far more load than the others. Clients from the first kvd\n" +
-			"release do not support slot moves.\n\n" +
+			"enables automatic rebalancing whenever one shard carries far more load than the others.\n\n" +
 			"A newly elected leader takes a minute to measure its shard's load. During that time, the request is rejected and the\n" +
 			"command exits with status 3. With --wait, kvctl retries until the request is accepted, then waits for all slots to\n" +
 			"move.",

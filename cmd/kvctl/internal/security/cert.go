@@ -67,12 +67,7 @@ func (c *certCommand) newCreateCA() *cobra.Command {
 		Use:   "create-ca",
 		Short: "Create a cluster CA",
 		Long: "Create a certificate authority (CA) that is valid for 10 years. Do not copy ca.key to the nodes.\n\n" +
-			"To rotate the CA, create a new one in a separate directory and follow the steps below. After each step, renew all\n" +
-			"certificates ('kvctl cert renew'), distribute their directories to nodes and users, copy certs/ca.crt to clients\n" +
-			"that have no certificate, and wait 10 seconds.\n\n" +
-			"  1.  Append the new ca.crt to certs/ca.crt, so that both CAs are trusted.\n" +
-			"  2.  Copy the new ca.key to certs/ca.key, so that certificates are signed by the new CA.\n" +
-			"  3.  Remove the old certificate from certs/ca.crt. This closes connections that still use the old CA.",
+			"To rotate the CA, see docs/operations/security.md#rotate-the-ca.",
 		Args: cli.UsageArgs(cobra.NoArgs),
 		RunE: func(*cobra.Command, []string) error {
 			authority, err := ca.New(time.Now())
