@@ -45,7 +45,7 @@ func listings(t *testing.T, page, language string) (blocks []string) {
 
 // TestPages: the pages show the Go code that is tested.
 func TestPages(t *testing.T) {
-	for _, page := range []string{"transactions", "watches", "workers"} {
+	for _, page := range []string{"reads", "transactions", "watches", "workers"} {
 		source, err := os.ReadFile(page + ".go")
 		noError(t, err)
 		for _, listing := range listings(t, page, "go") {
@@ -277,6 +277,17 @@ func TestAuditTrail(t *testing.T) {
 	got := fmt.Sprintf(format, last.Key, last.Value, last.ModRevision)
 	if want := fmt.Sprintf(format, "audit/{tea}/000000000000008", "alice set the price to "+string(price.Value), price.ModRevision); got != want {
 		t.Errorf("got the last record %q, want %q", got, want)
+	}
+}
+
+// TestStaleRead: a stale read returns the value, with an age of at most a second.
+func TestStaleRead(t *testing.T) {
+	s := openShop(t)
+	s.put("prices/tea", "3")
+	res, err := readPrice(t.Context(), s.client, "tea")
+	noError(t, err)
+	if string(res.KV.Value) != "3" || res.Staleness > time.Second {
+		t.Errorf("got the price %q with an age of %v, want 3 and at most 1s", res.KV.Value, res.Staleness)
 	}
 }
 

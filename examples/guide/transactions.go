@@ -1,4 +1,4 @@
-// Package guide has the listings of docs/using/transactions.md and docs/using/watches.md, so that they are compiled and tested.
+// Package guide has the Go listings of the guides in docs/using, so that they are compiled and tested.
 //
 // This package is not a stable API: copy what you need.
 package guide
