@@ -144,7 +144,9 @@ func (g *Grant) TryBegin(read Read) (bytes int, ok bool) {
 	if unused := g.offered + g.held; unused > 0 && unused >= needed {
 		return max(unused, MinBytes), true
 	}
-	g.End()
+	if g.offered > 0 {
+		g.End()
+	}
 
 	account := g.scope.account
 	if needed == 0 {
@@ -161,11 +163,11 @@ func (g *Grant) TryBegin(read Read) (bytes int, ok bool) {
 		}
 	}
 
-	g.lacking = max(needed, MinBytes)
+	g.lacking = max(needed, MinBytes) - g.held
 	if !account.TryHold(g.lacking) {
 		return 0, false
 	}
-	g.held = g.lacking
+	g.held += g.lacking
 	return g.held, true
 }
 
@@ -177,15 +179,13 @@ func (g *Grant) Wait(ctx context.Context) error {
 	if err := g.scope.account.Hold(ctx, g.lacking); err != nil {
 		return err
 	}
-	g.held = g.lacking
+	g.held += g.lacking
 	return nil
 }
 
-// Need ends an attempt whose response was withheld, because it has this size.
-func (g *Grant) Need(bytes int) {
-	g.End()
-	g.needed = bytes + bytes/marginDivisor
-}
+// Need records that a response was withheld, because it has this size. The grant keeps what it holds, so a read that has waited for
+// memory before is served ahead of new ones.
+func (g *Grant) Need(bytes int) { g.needed = bytes + bytes/marginDivisor }
 
 // Receive moves a response, or a page of it, from the grant into its scope.
 func (g *Grant) Receive(bytes int) {

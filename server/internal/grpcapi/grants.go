@@ -13,9 +13,10 @@ import (
 
 // A request may carry a grant, the memory that its client has for the response. The node responds within it, or says what it needs;
 // see package grant. Any unary RPC or batched write is covered by withholding its finished response, which a retry reproduces.
-// Three kinds of requests do better:
+// Four kinds of requests do better:
 //
 //   - A batched read drops its keys before they are charged, so that they take no space from the rest of their message.
+//   - A transaction stops reading its results at the grant. It needs the memory of its next step then; see addTxnResponse.
 //   - A range sends the keys that fit.
 //   - A take moves only the messages that fit, so that none is taken for a consumer that cannot receive it.
 
@@ -44,7 +45,8 @@ func withholdLargeResponse(ctx context.Context, req any, info *grpc.UnaryServerI
 	if err != nil || !hasHeader || request.GetHeader().GetGrant() == 0 {
 		return resp, err
 	}
-	if bytes := kvdpb.MemoryOfResponse(resp); exceedsGrant(bytes, request.GetHeader().GetGrant()) {
+	txn, _ := resp.(*kvdpb.TxnResponse)
+	if bytes := kvdpb.MemoryOfResponse(resp) + unreadBytes(txn); exceedsGrant(bytes, request.GetHeader().GetGrant()) {
 		return nil, apierr.StatusOf(needsGrantError(bytes, authz.IsMutating(info.FullMethod)).Proto)
 	}
 	return resp, nil
@@ -53,10 +55,29 @@ func withholdLargeResponse(ctx context.Context, req any, info *grpc.UnaryServerI
 // withholdLargeResults is withholdLargeResponse for the writes of a batch.
 func withholdLargeResults(ops []*kvdpb.WriteOp, results []*kvdpb.WriteResult) {
 	for i, res := range results {
-		if bytes := res.GetPrev().MemoryBytes() + res.GetTxn().MemoryBytes(); exceedsGrant(bytes, ops[i].GetGrant()) {
+		bytes := res.GetPrev().MemoryBytes() + res.GetTxn().MemoryBytes() + unreadBytes(res.GetTxn())
+		if exceedsGrant(bytes, ops[i].GetGrant()) {
 			results[i] = &kvdpb.WriteResult{Error: needsGrantError(bytes, true /* mayHaveExecuted */).Proto}
 		}
 	}
+}
+
+// withoutResults stands in for the response to a transaction whose results exceed its grant, until that response is withheld. resp may
+// be nil.
+func withoutResults(resp *kvdpb.TxnResponse, neededBytes int) *kvdpb.TxnResponse {
+	return &kvdpb.TxnResponse{
+		Succeeded: resp.GetSucceeded(),
+		Revision:  resp.GetRevision(),
+		Results:   []*kvdpb.TxnResult{{Error: &kvdpb.Error{NeededBytes: uint32(neededBytes)}}},
+	}
+}
+
+// unreadBytes returns what withoutResults has recorded, or 0 for any other response.
+func unreadBytes(resp *kvdpb.TxnResponse) int {
+	if len(resp.GetResults()) == 0 {
+		return 0
+	}
+	return int(resp.Results[0].GetError().GetNeededBytes())
 }
 
 // memoryOfVersions is kvdpb.MemoryOfKeys for keys that have not been converted yet.

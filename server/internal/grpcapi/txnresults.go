@@ -55,7 +55,7 @@ func (s *service) readTxnResponse(
 		return nil, errResponseFull
 	}
 
-	full, err := addTxnResponse(ctx, limit, func(maxBytes int) (*kvdpb.TxnResponse, error) {
+	full, err := addTxnResponse(ctx, limit, t.grant, func(maxBytes int) (*kvdpb.TxnResponse, error) {
 		results, err := s.txnResults(ctx, r, ops, out.Revision, maxBytes)
 		return &kvdpb.TxnResponse{
 			Succeeded: resp.Succeeded,
@@ -84,23 +84,27 @@ const txnGrantGrowth = 20
 const maxTxnGrantBytes = 3 * MaxTxnBytes
 
 // addTxnResponse is addResult for a transaction, whose results are too large to read before their memory is reserved. read
-// returns errExceedsGrant if the results from any one shard exceed maxBytes.
+// returns errExceedsGrant if the results from any one shard exceed maxBytes. The reservation does not grow beyond the client's grant.
 func addTxnResponse(
-	ctx context.Context, limit *responseLimit, read func(maxBytes int) (*kvdpb.TxnResponse, error),
+	ctx context.Context, limit *responseLimit, clientGrant uint32, read func(maxBytes int) (*kvdpb.TxnResponse, error),
 ) (*kvdpb.TxnResponse, error) {
 	maxBytes := memory.SmallBytes
 	defer limit.trim()
 	return addResult(ctx, limit, func() (*kvdpb.TxnResponse, int, error) {
 		resp, err := read(maxBytes)
-		if errors.Is(err, errExceedsGrant) {
-			maxBytes = min(maxBytes*txnGrantGrowth, MaxTxnBytes)
-			parts, crossShard := errors.AsType[partsExceedGrantError](err)
-			if !crossShard {
-				return nil, maxBytes, err
-			}
-			return nil, min(parts.shards*maxBytes+parts.otherBytes, maxTxnGrantBytes), err
+		if !errors.Is(err, errExceedsGrant) {
+			return resp, resp.SizeVT(), err
 		}
-		return resp, resp.SizeVT(), err
+
+		maxBytes = min(maxBytes*txnGrantGrowth, MaxTxnBytes)
+		size := maxBytes
+		if parts, crossShard := errors.AsType[partsExceedGrantError](err); crossShard {
+			size = min(parts.shards*maxBytes+parts.otherBytes, maxTxnGrantBytes)
+		}
+		if needed := min(size, MaxTxnBytes); exceedsGrant(needed, clientGrant) {
+			return withoutResults(resp, needed), 0, nil
+		}
+		return nil, size, err
 	})
 }
 
