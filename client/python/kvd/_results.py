@@ -238,7 +238,7 @@ def _txn_result(response: Json) -> TxnResult:
     return cast(TxnResult, response)
 
 
-def _add_other_encoding(kv: Json) -> None:
+def _add_other_encoding(kv: dict[str, Any]) -> None:
     if "text" in kv and "value_base64" not in kv:
         kv["value_base64"] = base64.b64encode(_value_of(kv)).decode()
     elif "value_base64" in kv and "text" not in kv:
