@@ -43,7 +43,7 @@ var memoryBugs = []bug{
 			- if read.IsUnlimited {
 			+ if read.IsUnlimited && !BUG {`}}},
 	{"withheld-write-is-rejected", "A write that was executed fails as overloaded if there is no memory for its result.",
-		testRun{pkg: "test/integration/sim", pattern: "^TestWithheldResultOfWrite$", wantMessage: "got 503 .* want status 504"},
+		testRun{pkg: "test/integration/sim", pattern: "^TestWithheldResultOfWrite$", wantMessage: "timeout=1s.*got 503"},
 		[]edit{{"server/internal/grpcapi", `
 			- if mayHaveExecuted {
 			+ if mayHaveExecuted && !BUG {`}}},
