@@ -20,7 +20,7 @@ func (c *Client) callLockLeader(ctx context.Context, name string, call lockCall)
 	if err := checkKeyValue(name, nil /* value */); err != nil {
 		return err
 	}
-	return c.awaitOnLeader(ctx, slot.Of([]byte(name)),
+	return c.awaitOnLeader(ctx, slot.Of([]byte(name)), nil, /* pinned */
 		func(ctx context.Context, n *cluster.Node, conn *grpc.ClientConn, h *kvdpb.Header) (bool, error) {
 			return call(ctx, n, kvdpb.NewLockClient(conn), h)
 		})
@@ -29,9 +29,9 @@ func (c *Client) callLockLeader(ctx context.Context, name string, call lockCall)
 // longCall is a long-running RPC to node n, the leader of a shard.
 type longCall func(ctx context.Context, n *cluster.Node, conn *grpc.ClientConn, h *kvdpb.Header) (done bool, err error)
 
-// awaitOnLeader makes a long-running call to the leader of a slot's shard. If the leader changes or fails, it retries at
-// the next one, until the call is done or fails permanently.
-func (c *Client) awaitOnLeader(ctx context.Context, slotID uint16, call longCall) error {
+// awaitOnLeader makes a long-running call to the leader of pinned or, if that is nil, of a slot's shard. If the leader changes or
+// fails, it retries at the next one, until the call is done or fails permanently.
+func (c *Client) awaitOnLeader(ctx context.Context, slotID uint16, pinned *cluster.Shard, call longCall) error {
 	if c.cluster.Closing() {
 		return ErrClosed
 	}
@@ -52,7 +52,7 @@ func (c *Client) awaitOnLeader(ctx context.Context, slotID uint16, call longCall
 			retry.NoConnectTimeout = true
 		}
 		attemptStart = time.Now()
-		sh, rep, err := retry.Route(slotID, nil /* pinned */)
+		sh, rep, err := retry.Route(slotID, pinned)
 		if err != nil {
 			return err
 		}

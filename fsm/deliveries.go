@@ -2,7 +2,9 @@ package fsm
 
 import (
 	"bytes"
+	"slices"
 
+	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/queue"
 )
 
@@ -37,8 +39,7 @@ type DeliveryEnd struct {
 
 // noteDeletedDelivery records the deletion of a key for Config.OnDeliveriesEnded, if it is a taken message.
 func (r *applier) noteDeletedDelivery(revision uint64, key []byte) {
-	// The dot before the attempt rules out most keys without an allocation.
-	if !bytes.HasPrefix(key, []byte(queue.Root)) || bytes.LastIndexByte(key, '.') < bytes.LastIndexByte(key, '/') {
+	if !queue.MayBeTaken(key) {
 		return
 	}
 	taken := string(key)
@@ -80,4 +81,16 @@ func (r *applier) noteReturnedDelivery(revision uint64, key, value []byte) {
 	default:
 		end.Result = DeliveryReturned
 	}
+}
+
+// IsSettle reports whether a transaction begins with the guard of a delivery, and writes only to queues.
+func IsSettle(txn *logpb.Txn) bool {
+	if len(txn.Compares) == 0 || !txn.Compares[0].Guard {
+		return false
+	}
+	_, state, _ := queue.StateOf(string(txn.Compares[0].Key))
+	return state == queue.StateTaken && !slices.ContainsFunc(txn.Then, func(w *logpb.Write) bool {
+		key, _, _ := w.Span()
+		return !bytes.HasPrefix(key, []byte(queue.Root))
+	})
 }

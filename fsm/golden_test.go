@@ -238,6 +238,12 @@ func goldenEntries() map[string]*logpb.Entry {
 		}}}},
 		&logpb.Command{Op: &logpb.Command_Take{Take: &logpb.Take{Prefix: []byte("queue/{a}/"), Count: 1, Timer: &logpb.KeyTTL{TtlMs: 1000}, UpdateNames: true}}},
 	)}}
+	entries["take-parts"] = &logpb.Entry{Groups: []*logpb.Group{group(0, &logpb.Command{Op: &logpb.Command_Take{Take: &logpb.Take{
+		Timer:       &logpb.KeyTTL{TtlMs: 1000},
+		MaxInFlight: 5,
+		Slot:        new(uint32(0)),
+		Parts:       []*logpb.TakePart{{Prefix: []byte("queue/{a}/"), Count: 2, EndedBuckets: []string{"7f"}}},
+	}}})}}
 	entries["put-leased"] = &logpb.Entry{Groups: []*logpb.Group{group(0, leased, del("x")), group(1)}}
 
 	for _, e := range entries {

@@ -145,7 +145,8 @@ type Outcome struct {
 	PrevRevision uint64
 	// Lease is the id of a granted lease. Acquiring a lock may also grant one.
 	Lease uint64
-	// Token is the token of a lock that was acquired, or for which the ticket waits.
+	// Token is the token of a lock that was acquired, or for which the ticket waits. For a take with parts, it is the checksum of the
+	// deliveries; see queue.ChecksumOf.
 	Token uint64
 	// Sum is the number that an increment has written. An increment does not set PrevRevision unless its condition fails.
 	Sum int64
@@ -153,7 +154,7 @@ type Outcome struct {
 	// from the beginning and finds the same remaining keys.
 	NextKey []byte
 	// RangeCounts are the results of a Prepare: for each range with a cross-shard count comparison, the number of keys in this
-	// shard.
+	// shard. For a take with parts, they are the messages that each has moved, until the take was full. They are not recorded.
 	RangeCounts []uint64
 	// DeletedCount is the number of deleted keys, or of released tickets of a lock.
 	DeletedCount uint32
@@ -251,6 +252,8 @@ func outcomeOf(record dedupe.Record, c *logpb.Command) Outcome {
 		o.Sum = int64(record.PrevLeaseOrToken)
 	case *logpb.Command_Txn:
 		o.Sum = int64(record.PrevLeaseOrToken)
+	case *logpb.Command_Take:
+		o.Token = record.PrevLeaseOrToken
 	case *logpb.Command_Lease:
 		o.Lease = record.PrevLeaseOrToken
 	case *logpb.Command_Lock:

@@ -27,6 +27,9 @@ type Tally struct {
 	Overflow ClassCounts            // the sum of the groups that did not fit
 }
 
+// recountKeysPerCall is how many keys of an overflow each call of AdvanceTally allows to be scanned again.
+const recountKeysPerCall = 10_000
+
 // tallyCounter works like usageCounter: it scans the keys once, and then follows the writes in the memtables.
 type tallyCounter struct {
 	mu       sync.Mutex // guards the fields below
@@ -36,6 +39,7 @@ type tallyCounter struct {
 	next     []byte    // unless complete, only the keys before next are counted
 	index    uint64    // the tally includes all entries up to this one
 	slots    *slot.Set // slots that the shard owned at index
+	calls    int       // of AdvanceTally since the tally has been complete
 }
 
 // AdvanceTally counts a page of the keys that the tally lacks, and reports whether it is complete. A store has one tally. It starts
@@ -56,6 +60,7 @@ func (s *Store) AdvanceTally(ctx context.Context, grouping *Grouping) (complete 
 	v := s.view.Load()
 	c.applyWrites(state, v)
 	if c.complete {
+		c.calls++
 		return true, nil
 	}
 
@@ -117,6 +122,7 @@ func (c *tallyCounter) update(s *Store) {
 func (c *tallyCounter) restart() {
 	c.tally = Tally{Groups: make(map[string]ClassCounts)}
 	c.complete = false
+	c.calls = 0
 	c.next = c.grouping.Prefix
 }
 
@@ -137,8 +143,14 @@ func (c *tallyCounter) applyWrites(state *appliedState, v *view) {
 	c.index = state.AppliedIndex
 	c.slots = state.Slots
 
-	// Only a scan can separate the groups of the overflow.
-	if c.tally.Overflow != (ClassCounts{}) && len(c.tally.Groups) <= c.grouping.MaxGroups/2 {
+	// Only a scan can separate the groups of the overflow. A large one has to wait, or the scans would never end while many small groups
+	// are deleted.
+	overflow := 0
+	for _, count := range c.tally.Overflow {
+		overflow += count
+	}
+	isAffordable := c.complete && overflow <= (c.calls+1)*recountKeysPerCall
+	if overflow > 0 && isAffordable && len(c.tally.Groups) <= c.grouping.MaxGroups/2 {
 		c.restart()
 	}
 }

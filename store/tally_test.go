@@ -112,3 +112,45 @@ func TestTallyCost(t *testing.T) {
 		}
 	}
 }
+
+// TestTallyOfManyGroups: while many small groups are deleted, the tally does not keep scanning the others.
+func TestTallyOfManyGroups(t *testing.T) {
+	t.Parallel()
+	const groups, entries = 5 * recountKeysPerCall, 10
+	s := mustOpen(t, testConfig(t.TempDir()))
+	defer s.Close()
+	grouping := &Grouping{Prefix: []byte("q"), MaxGroups: 2, Classify: func(key []byte) (string, int, bool) { return string(key), 0, true }}
+	key := func(i uint64) []byte { return fmt.Appendf(nil, "q%06d", i) }
+	b := s.Begin(1, 1)
+	for i := range uint64(groups) {
+		if _, _, err := b.Put(1, key(i), nil, 0); err != nil {
+			t.Fatal(err)
+		}
+	}
+	b.Commit(1)
+
+	scans := 0
+	for n := uint64(2); n < 2+entries; n++ {
+		needsScan := false
+		for complete := false; !complete; {
+			var err error
+			complete, err = s.AdvanceTally(t.Context(), grouping)
+			if err != nil {
+				t.Fatal(err)
+			}
+			needsScan = needsScan || !complete
+		}
+		if needsScan {
+			scans++
+		}
+
+		b := s.Begin(n, 1)
+		if _, _, err := b.Delete(n, key(n-2)); err != nil {
+			t.Fatal(err)
+		}
+		b.Commit(n)
+	}
+	if scans < 2 || scans > 3 {
+		t.Errorf("got %d scans for %d entries, want 2 or 3", scans, entries)
+	}
+}

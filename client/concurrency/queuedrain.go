@@ -32,6 +32,9 @@ func (q *Queue) checkAcceptsMessages() error {
 
 // drain is take for a queue that onlyDrains.
 func (q *Queue) drain(ctx context.Context, count int) (deliveries, error) {
+	if q.maxInFlight > 0 {
+		return deliveries{}, fmt.Errorf("%w: a queue with this name does not support MaxInFlight", client.ErrInvalid)
+	}
 	found, err := q.findAvailable(ctx, count)
 	if err != nil {
 		return deliveries{}, err
@@ -55,7 +58,9 @@ func (q *Queue) drain(ctx context.Context, count int) (deliveries, error) {
 		moved, _ := q.prefix.Deliver(m, bucket, q.maxAttempts)
 		txn.Then = append(txn.Then, client.OpDelete(m.Key), opPutRecord(moved.Key, moved.Value))
 		if taken, _ := q.prefix.Parse(moved); taken.Bucket() != "" {
-			d.messages = append(d.messages, newMessage(taken.ID, taken.Attempts, taken.Payload))
+			delivered := newMessage(taken.ID, taken.Attempts, taken.Payload)
+			delivered.Queue = q.name
+			d.messages = append(d.messages, delivered)
 		}
 	}
 

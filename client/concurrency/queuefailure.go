@@ -25,9 +25,9 @@ func (q *Queue) failureKeys(d *delivery) (timer, previous string) {
 }
 
 // failureReads returns the gets for the failureKeys of deliveries.
-func (q *Queue) failureReads(deliveries []*delivery) (gets []client.Op) {
+func failureReads(deliveries []*delivery) (gets []client.Op) {
 	for _, d := range deliveries {
-		timer, previous := q.failureKeys(d)
+		timer, previous := d.queue.failureKeys(d)
 		for _, key := range []string{timer, previous} {
 			if key != "" {
 				gets = append(gets, client.OpGet(key))
@@ -51,7 +51,7 @@ func (q *Queue) setFailures(ctx context.Context, deliveries []*delivery, results
 	}
 
 	for _, d := range deliveries {
-		timer, previous := q.failureKeys(d)
+		timer, previous := d.queue.failureKeys(d)
 		if timer == "" {
 			continue
 		}

@@ -96,18 +96,24 @@ func (q *Queue) addDetails(ctx context.Context, messages []Message, revision uin
 
 // readNames sets the current names of messages, and returns the records that it has read.
 func (q *Queue) readNames(ctx context.Context, messages []queue.Message) (map[string]queue.Entry, error) {
+	return q.readNamesIn(ctx, messages, func(int) queue.Prefix { return q.prefix })
+}
+
+// readNamesIn is readNames for the messages of any queues. prefixOf returns the queue of the message at an index.
+func (q *Queue) readNamesIn(ctx context.Context, messages []queue.Message, prefixOf func(int) queue.Prefix) (map[string]queue.Entry, error) {
 	records := make(map[string]queue.Entry)
 	var nameKeys, locationKeys []string
-	for _, m := range messages {
+	for i, m := range messages {
 		if queue.MayHaveName(m.ID) {
-			nameKeys = append(nameKeys, q.prefix.NameKey(m.ID))
+			nameKeys = append(nameKeys, prefixOf(i).NameKey(m.ID))
 		}
 	}
 	if err := q.readRecords(ctx, nameKeys, records); err != nil {
 		return nil, err
 	}
-	for _, name := range records {
-		locationKeys = append(locationKeys, q.prefix.LocationKey(string(name.Value)))
+	for key, name := range records {
+		owner, _, _, _ := queue.Split(key)
+		locationKeys = append(locationKeys, owner.LocationKey(string(name.Value)))
 	}
 	if err := q.readRecords(ctx, locationKeys, records); err != nil {
 		return nil, err
@@ -115,7 +121,7 @@ func (q *Queue) readNames(ctx context.Context, messages []queue.Message) (map[st
 
 	get := func(key string) (queue.Entry, error) { return records[key], nil }
 	for i := range messages {
-		messages[i].Name, _ = q.prefix.NameOf(get, messages[i].ID) // get never fails
+		messages[i].Name, _ = prefixOf(i).NameOf(get, messages[i].ID) // get never fails
 	}
 	return records, nil
 }

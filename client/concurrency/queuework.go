@@ -107,5 +107,5 @@ func (q *Queue) logError(m Message, err error) {
 	if job == "" {
 		job = m.PushID()
 	}
-	slog.Warn("kvd worker: job failed", "queue", q.name, "job", job, "attempt", m.Attempts, "error", describe(err))
+	slog.Warn("kvd worker: job failed", "queue", m.Queue, "job", job, "attempt", m.Attempts, "error", describe(err))
 }

@@ -13,14 +13,15 @@ import (
 	"github.com/kvd-io/kvd/internal/secure"
 )
 
-// A worker is one call of Queue.Work. Its loop owns all state and never blocks on a request or a handler: these run in goroutines that
-// post their results to it. One pop and one settle are in flight, and each carries what has accumulated during the previous one.
+// A worker is one call of Work, for a queue or a set. Its loop owns all state and never blocks on a request or a handler: these run in
+// goroutines that post their results to it. One pop and one settle are in flight, and each carries what has accumulated during the last.
 //
 //	pop ──▶ held ──▶ unsent ──▶ settle ──▶ confirmed
 //	        renewed   has its outcome
 //
 // A job occupies a slot until its handler has returned and its outcome has been sent, so the next pop overlaps the settle.
-// workerjobs.go runs the handlers, workersettle.go sends the outcomes, and workerisolation.go admits the jobs that may crash it.
+// workerfeeds.go pops, workerjobs.go runs the handlers, workersettle.go sends the outcomes, and workerisolation.go admits the jobs that
+// may crash it.
 
 // stopWait is how long a shutdown waits for the aborted handlers of named jobs. With DefaultGrace and cleanUpTimeout, it stays below
 // the 30 s after which Kubernetes kills a process.
@@ -43,9 +44,7 @@ type worker struct {
 
 	requests   sync.WaitGroup
 	disconnect func() // cancels the requests in flight, and discards their results
-	popping    bool
-	queueEmpty bool // the last pop has found no job
-	popFailed  bool // the cluster has not responded since
+	feeds      feeds
 	main       lane
 	inDoubt    lane
 	isolation  isolation
@@ -82,6 +81,9 @@ func (w *worker) connect() {
 	w.queue = newQueue(source.client, lifetime{pops: ctx, settles: ctx}, source.name,
 		Visibility(source.visibility), MaxAttempts(source.maxAttempts), WallClock(source.wallClock), Worker(source.worker), Unbatched())
 	w.queue.consumesDead = source.consumesDead
+	w.queue.maxInFlight = source.maxInFlight
+	w.queue.set = source.set
+	w.feeds = newFeeds(source)
 }
 
 // post lets the loop run an event.
@@ -200,7 +202,9 @@ func (w *worker) hasStopped() bool {
 	return !w.hasRequests() && w.errorReports == 0
 }
 
-func (w *worker) hasRequests() bool { return w.popping || w.main.isBusy() || w.inDoubt.isBusy() }
+func (w *worker) hasRequests() bool {
+	return w.feeds.requests > 0 || w.main.isBusy() || w.inDoubt.isBusy()
+}
 
 // startOver continues in a cluster that has replaced the old one. It settles none of the old deliveries, whose IDs mean nothing there.
 func (w *worker) startOver() {
@@ -209,7 +213,6 @@ func (w *worker) startOver() {
 	w.connect()
 
 	clear(w.held)
-	w.popping = false
 	w.main = lane{}
 	w.inDoubt = lane{}
 }
@@ -229,11 +232,17 @@ func (w *worker) request(send func(ctx context.Context, q *Queue) (event func())
 
 // requestFailed reports the error of a request, and stops the worker if a retry cannot help.
 func (w *worker) requestFailed(err error) {
-	if isPermanent(err) && !w.stopping {
+	if w.isFinal(err) && !w.stopping {
 		w.stop(err)
 		return
 	}
 	w.report(Message{}, err)
+}
+
+// isFinal reports whether an error stops the worker. That includes a feature level that is too low for its options.
+func (w *worker) isFinal(err error) bool {
+	needsLevel := w.source.set != nil || w.source.maxInFlight > 0
+	return isPermanent(err) || (needsLevel && errors.Is(err, client.ErrRefused))
 }
 
 func isPermanent(err error) bool {
@@ -250,55 +259,6 @@ func (w *worker) report(m Message, err error) {
 	}()
 }
 
-// pop requests a job for each free slot.
-func (w *worker) pop(waitCtx, values context.Context) {
-	free := w.concurrency - w.handlers - len(w.main.unsent) - w.errorReports
-	if w.isIsolating() || free <= 0 || w.popping || w.isBackedUp() || w.stopping {
-		return
-	}
-
-	w.popping = true
-	if w.popFailed && w.inDoubt.hasOutcomes() {
-		w.yieldToOutcomes(waitCtx)
-		return
-	}
-	mustWait := w.queueEmpty || w.queue.OthersIdle()
-	w.request(func(ctx context.Context, q *Queue) func() {
-		if mustWait && q.Wait(waitCtx) != nil {
-			return func() { w.popping = false }
-		}
-		messages, err := q.TryPopMany(ctx, free)
-		receivedAt := q.shared.now()
-		isEmpty := errors.Is(err, ErrQueueEmpty)
-		if err != nil && !isEmpty && !isPermanent(err) {
-			_ = notify.Pause(waitCtx, retryPause)
-		}
-
-		return func() {
-			w.popping = false
-			w.queueEmpty = isEmpty
-			w.popFailed = err != nil && !isEmpty
-			if w.popFailed {
-				w.requestFailed(err)
-			}
-			w.receive(values, messages, receivedAt)
-		}
-	})
-}
-
-// yieldToOutcomes replaces a pop in an outage. When that ends, the outcomes of the second lane get a head start, or the worker would take
-// their expired jobs again. It cannot wait for them to be confirmed, because they may be locked.
-func (w *worker) yieldToOutcomes(waitCtx context.Context) {
-	w.request(func(_ context.Context, q *Queue) func() {
-		_, err := q.readKeys(waitCtx, []string{q.anchorKey()}, 0 /* revision */)
-		_ = notify.Pause(waitCtx, stallTimeout)
-		return func() {
-			w.popping = false
-			w.popFailed = err != nil // the settles report it
-		}
-	})
-}
-
 // receive starts the handlers for the messages of a pop.
 func (w *worker) receive(values context.Context, messages []Message, receivedAt time.Time) {
 	// Once all handlers have begun, those that return immediately share the next settle.
@@ -307,7 +267,13 @@ func (w *worker) receive(values context.Context, messages []Message, receivedAt 
 
 	for _, m := range messages {
 		job := &heldJob{Message: m, startedAt: receivedAt, renewedAt: receivedAt}
-		if release, mayStart := w.admit(m); !mayStart {
+
+		// Only a pop that was overdue can find its slots in use, or arrive during an isolation.
+		release, mayStart := releaseOf(m), false
+		if w.handlers+w.feeds.promised < w.concurrency && !w.isolation.isPaused && (!m.Alone || w.feeds.current == nil) {
+			release, mayStart = w.admit(m)
+		}
+		if !mayStart {
 			job.outcome = release
 			w.enqueue(job)
 			continue

@@ -2,10 +2,12 @@ package concurrency
 
 import (
 	"context"
+	"errors"
 	"math"
 	"slices"
 	"time"
 
+	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/internal/notify"
 )
 
@@ -15,7 +17,7 @@ import (
 // tell which job another client has locked.
 //
 // Nor can it tell a lock from a slow cluster, in which the second lane would not keep up. So a stalled batch stays in flight until its
-// request times out, and its success makes the remaining single requests unnecessary. At most one batch stalls per stallTimeout.
+// request times out, and its success makes the remaining single requests unnecessary. At most one batch per shard stalls per stallTimeout.
 
 const (
 	// stallTimeout is how long a settle occupies the first lane. It exceeds an election.
@@ -67,7 +69,20 @@ func (w *worker) settle(l *lane) {
 			return
 		}
 		l.unsent = slices.Clone(l.unsent[len(finished):])
-		w.send(l, finished, renewing)
+		w.sendByShard(l, finished, renewing)
+	}
+}
+
+// sendByShard starts a settle for each shard of a batch, so that only the jobs of an unavailable shard stall.
+func (w *worker) sendByShard(l *lane, finished, renewing []*heldJob) {
+	shardOf := func(job *heldJob) uint32 { return w.queue.shardOf(job.Queue) }
+	finishedIn, renewingIn := groupBy(finished, shardOf), groupBy(renewing, shardOf)
+	for shard, jobs := range finishedIn {
+		w.send(l, jobs, renewingIn[shard])
+		delete(renewingIn, shard)
+	}
+	for _, jobs := range renewingIn {
+		w.send(l, nil /* finished */, jobs)
 	}
 }
 
@@ -93,12 +108,13 @@ func (w *worker) takeDueRenewals(l *lane, limit int) (due []*heldJob) {
 // send starts one settle.
 func (w *worker) send(l *lane, finished, renewing []*heldJob) {
 	jobs := slices.Concat(finished, renewing)
-	outcomes := make([]Outcome, 0, len(jobs))
-	for _, job := range finished {
-		outcomes = append(outcomes, job.outcome)
-	}
-	for _, job := range renewing {
-		outcomes = append(outcomes, Outcome{ID: job.ID, Action: ActionRenew})
+	outcomes := make([]Outcome, len(jobs))
+	for i, job := range jobs {
+		outcomes[i] = Outcome{ID: job.ID, Action: ActionRenew}
+		if i < len(finished) {
+			outcomes[i] = job.outcome
+		}
+		outcomes[i].Queue = job.Queue
 	}
 
 	sentAt := w.queue.shared.now()
@@ -123,27 +139,39 @@ func (w *worker) send(l *lane, finished, renewing []*heldJob) {
 				}
 			})
 		})
-		missing, err := q.settleAlone(ctx, outcomes)
+		results := q.settleEach(ctx, outcomes)
 		stall.Stop()
+		var err error
+		if i := slices.IndexFunc(results, func(d *delivery) bool { return d.state == unsettled && !q.failsOnlyItsQueue(d) }); i >= 0 {
+			err = results[i].errorOf(results[i].Action)
+		}
 		if err != nil && !isPermanent(err) {
 			_ = notify.Pause(ctx, min(retryPause, q.visibility/marginFraction))
 		}
 
 		return func() {
-			if !isInLane {
-				if err == nil {
-					w.confirm(jobs, outcomes, missing, sentAt)
-					w.withdraw(finished)
-				}
-				return
+			hasStalled := !isInLane
+			if !hasStalled {
+				leaveLane()
+				l.hasFailed = err != nil
+			}
+			if !hasStalled && err != nil {
+				w.requestFailed(err)
 			}
 
-			leaveLane()
-			l.hasFailed = err != nil
-			if err != nil {
-				w.retry(l, finished, err)
-			} else {
-				w.confirm(jobs, outcomes, missing, sentAt)
+			for i, job := range jobs {
+				switch d := results[i]; {
+				case d.state != unsettled:
+					w.confirm(job, d, sentAt)
+				case hasStalled: // the second lane has it
+				case q.failsOnlyItsQueue(d):
+					w.giveUp(job, d)
+				case !isPermanent(d.err):
+					w.retry(l, job, d)
+				}
+			}
+			if hasStalled && err == nil {
+				w.withdraw(finished)
 			}
 		}
 	})
@@ -172,42 +200,46 @@ func (w *worker) withdraw(applied []*heldJob) {
 	}
 }
 
-// retry keeps the outcomes of a failed settle for the next one. Timers stand still during an outage, so even a late ack can succeed.
-func (w *worker) retry(l *lane, finished []*heldJob, err error) {
-	w.requestFailed(err)
-	if isPermanent(err) {
+// failsOnlyItsQueue reports whether the queue of a set has rejected an outcome, which must not affect the worker.
+func (q *Queue) failsOnlyItsQueue(d *delivery) bool { return q.set != nil && isRejection(d.err) }
+
+// giveUp leaves a job to its visibility timeout. Only a renewal that was not denied is sent again, with the next ones.
+func (w *worker) giveUp(job *heldJob, d *delivery) {
+	err := d.errorOf(d.Action)
+	if d.Action != ActionRenew || !errors.Is(err, client.ErrDenied) {
+		w.report(job.Message, err)
 		return
 	}
+	job.gone = true
+	w.abort(job, err)
+}
+
+// retry keeps the outcome of a failed settle for the next one. Timers stand still during an outage, so even a late ack can succeed.
+func (w *worker) retry(l *lane, job *heldJob, d *delivery) {
 	l.renewalsDue = true
-	for _, job := range finished {
-		// A job that cannot be requeued, as in a full quota, must not keep the worker from draining the queue. It will expire.
-		// Like an ack, a release with Alone needs no space.
-		if job.outcome.Action == ActionAck || job.outcome.Alone || !isRejection(err) {
-			job.isResent = true
-			w.enqueue(job)
-		}
+	// A job that cannot be requeued, as in a full quota, must not keep the worker from draining the queue. It will expire.
+	// Like an ack, a release with Alone needs no space.
+	if d.Action != ActionRenew && (d.Action == ActionAck || d.Alone || !isRejection(d.err)) {
+		job.isResent = true
+		w.enqueue(job)
 	}
 }
 
-// confirm processes the response to a settle.
-func (w *worker) confirm(jobs []*heldJob, outcomes []Outcome, missing []string, sentAt time.Time) {
-	slices.Sort(missing)
-	for i, job := range jobs {
-		_, isMissing := slices.BinarySearch(missing, job.ID)
-		isLost := isMissing && !job.mayBeGone.Load()
-		switch {
-		case outcomes[i].Action != ActionRenew:
-			if isLost && !job.isResent && !job.isAborted() {
-				w.report(job.Message, w.queue.notTaken(job.ID))
-			}
-		case isMissing:
-			job.gone = true
-			if isLost || job.isAborted() {
-				w.abort(job, w.queue.notTaken(job.ID))
-			}
-		case sentAt.After(job.renewedAt): // a stalled batch can be overtaken
-			job.renewedAt = sentAt
-			job.hasStalled = false
+// confirm processes the result of a job that was settled, or is gone.
+func (w *worker) confirm(job *heldJob, d *delivery, sentAt time.Time) {
+	isLost := d.state == gone && !job.mayBeGone.Load()
+	switch {
+	case d.Action != ActionRenew:
+		if isLost && !job.isResent && !job.isAborted() {
+			w.report(job.Message, d.queue.notTaken(job.ID))
 		}
+	case d.state == gone:
+		job.gone = true
+		if isLost || job.isAborted() {
+			w.abort(job, d.queue.notTaken(job.ID))
+		}
+	case sentAt.After(job.renewedAt): // a stalled batch can be overtaken
+		job.renewedAt = sentAt
+		job.hasStalled = false
 	}
 }

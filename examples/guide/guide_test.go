@@ -366,3 +366,25 @@ func TestWorker(t *testing.T) {
 		t.Errorf("got the delayed jobs %+v (%v), want one without an attempt", page.Messages, err)
 	}
 }
+
+// TestTenantWebhooks: one worker sends the webhooks of all tenants.
+func TestTenantWebhooks(t *testing.T) {
+	c, tenants := openShop(t).client, []string{"acme", "globex", "initech"}
+	for _, tenant := range tenants {
+		noError(t, concurrency.NewQueue(c, "webhooks/{"+tenant+"}").Push(t.Context(), []byte(tenant)))
+	}
+
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	posted := make(chan string, len(tenants))
+	noError(t, sendTenantWebhooks(ctx, c, func(_ context.Context, url string) (int, error) {
+		posted <- url
+		if len(posted) == len(tenants) {
+			stop()
+		}
+		return http.StatusOK, nil
+	}))
+	if got := slices.Sorted(slices.Values([]string{<-posted, <-posted, <-posted})); !slices.Equal(got, tenants) {
+		t.Errorf("got the webhooks %q, want %q", got, tenants)
+	}
+}

@@ -30,3 +30,14 @@ func sendWebhooks(ctx context.Context, c *client.Client, post postFunc) error {
 	webhooks := concurrency.NewQueue(c, "webhooks", concurrency.MaxAttempts(5))
 	return webhooks.Work(ctx, send, concurrency.Concurrency(20), concurrency.Timeout(time.Minute))
 }
+
+func sendTenantWebhooks(ctx context.Context, c *client.Client, post postFunc) error {
+	send := func(ctx context.Context, job concurrency.Message) error {
+		if _, err := post(ctx, string(job.Value)); err != nil {
+			return fmt.Errorf("%s: %w", job.Queue, err) // such as webhooks/{acme}
+		}
+		return nil
+	}
+	tenants := concurrency.NewQueueSet(c, "webhooks/", concurrency.MaxInFlight(5))
+	return tenants.Work(ctx, send, concurrency.Concurrency(50))
+}

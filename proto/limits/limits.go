@@ -55,6 +55,8 @@ const (
 	MaxDepthQueues = 1000
 	// MaxWorkerBytes is the maximum size of the name of a queue's consumer.
 	MaxWorkerBytes = 256
+	// MaxInFlightLimit is the highest limit on a queue's messages in flight. Each take counts up to that many.
+	MaxInFlightLimit = 1000
 	// MaxTxnFences is the maximum number of fences in a transaction.
 	MaxTxnFences = 256
 	// MaxMessageBytes is the maximum gRPC message size. It accommodates any request within the limits above.

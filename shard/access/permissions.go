@@ -22,6 +22,7 @@ type permissions struct {
 	keysByKind [kvdpb.Grant_KIND_CREATE + 1]keyRanges
 	// writesOrLocks is set if a grant allows writes or locks on any key. A read-only cluster does not clear it.
 	writesOrLocks bool
+	readOnly      bool // the cluster is
 }
 
 // compilePermissions returns the permissions that the grants give. In a read-only cluster, only administrators may
@@ -36,7 +37,7 @@ func compilePermissions(grants []*kvdpb.Grant, readOnly bool) *permissions {
 	})
 	grants = slices.CompactFunc(grants, sameGrant)
 
-	p := &permissions{grants: grants, keysByQueue: make(map[queueGrantKey]keyRanges)}
+	p := &permissions{grants: grants, keysByQueue: make(map[queueGrantKey]keyRanges), readOnly: readOnly}
 	var ranges [len(p.keysByKind)]keyRanges
 	for _, g := range grants {
 		mutates := g.Kind == kvdpb.Grant_KIND_WRITE || g.Kind == kvdpb.Grant_KIND_CREATE || g.Kind == kvdpb.Grant_KIND_LOCK

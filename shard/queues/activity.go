@@ -129,6 +129,7 @@ func (qs *Queues) OnDeliveriesEnded(ends []fsm.DeliveryEnd) {
 	defer qs.mu.Unlock()
 
 	for _, end := range ends {
+		qs.notifySets(end.Prefix, deliveryEnded)
 		d := qs.activity.noteEnd(end.Prefix, end.Revision)
 		wasPlaceholder := qs.activity.notePlaceholders(&end)
 		switch end.Result {
@@ -155,11 +156,15 @@ func (d *recentDeliveries) noteFailure(at uint64, errorKey string) {
 
 // OnSlotsMoved is called when the shard has received or given up slots.
 func (qs *Queues) OnSlotsMoved() {
-	qs.Reset()
 	slots, now := qs.replica.Store().State().Slots, revision.Time(qs.now())
 
 	qs.mu.Lock()
 	defer qs.mu.Unlock()
+	qs.resetQueues()
+	for _, s := range qs.sets.byConsumer {
+		s.onSlotsMoved()
+	}
+
 	a := &qs.activity
 	a.arrivals = slices.DeleteFunc(a.arrivals, func(r arrival) bool { return now.Sub(r.at).Abs() >= arrivalGrace })
 	a.arrivals = append(a.arrivals, arrival{before: a.slots, at: now})

@@ -10,47 +10,56 @@ import (
 // clockCheckInterval limits a wait for a deadline, because the cluster's clock can jump.
 const clockCheckInterval = time.Second
 
-// alarm signals the first waiter of a queue at a time on the cluster's clock.
+// alarm calls a function at a time on the cluster's clock.
 type alarm struct {
-	queue *Queue
+	ring  func() // is called with Queues.mu held
 	at    time.Time
 	index int // in alarms.pending
 }
 
-// alarms has at most one alarm per queue. They share a timer, so an idle shard reads the clock once per clockCheckInterval, however
-// many queues wait. Queues.mu guards it, and the callers of the methods in this file hold that.
+// alarms has at most one alarm for each queue, and for each queue of a set. They share a timer, so an idle shard reads the clock once per
+// clockCheckInterval, however many queues wait. Queues.mu guards it, and the callers of the methods in this file hold that.
 type alarms struct {
 	pending alarmHeap
 	timer   *time.Timer
 }
 
-// setAlarm replaces the queue's alarm.
+// setAlarm replaces the alarm that signals the queue's first waiter.
 func (q *Queue) setAlarm(at time.Time) {
 	if q.alarm != nil && q.alarm.at.Equal(at) {
 		return
 	}
 	q.clearAlarm()
-	q.alarm = &alarm{queue: q, at: at}
-	heap.Push(&q.queues.alarms.pending, q.alarm)
-	if q.alarm.index == 0 {
-		q.queues.ringAlarms()
-	}
+	q.alarm = &alarm{at: at, ring: func() {
+		q.alarm = nil
+		q.signalFirst()
+	}}
+	q.queues.addAlarm(q.alarm)
 }
 
 func (q *Queue) clearAlarm() {
 	if q.alarm != nil {
-		heap.Remove(&q.queues.alarms.pending, q.alarm.index)
+		q.queues.removeAlarm(q.alarm)
 		q.alarm = nil
 	}
 }
 
-// ringAlarms signals the queues whose time has come, and schedules the next check.
+// addAlarm may ring the alarm before it returns.
+func (qs *Queues) addAlarm(a *alarm) {
+	heap.Push(&qs.alarms.pending, a)
+	if a.index == 0 {
+		qs.ringAlarms()
+	}
+}
+
+// removeAlarm removes an alarm that has not rung.
+func (qs *Queues) removeAlarm(a *alarm) { heap.Remove(&qs.alarms.pending, a.index) }
+
+// ringAlarms rings the alarms whose time has come, and schedules the next check.
 func (qs *Queues) ringAlarms() {
 	a, now := &qs.alarms, revision.Time(qs.now())
 	for len(a.pending) > 0 && !a.pending[0].at.After(now) {
-		q := a.pending[0].queue
-		q.clearAlarm()
-		q.signalFirst()
+		heap.Pop(&a.pending).(*alarm).ring()
 	}
 
 	if a.timer != nil {

@@ -10,7 +10,7 @@ import (
 
 // enqueueDeadLetters moves dead letters into a companion until it has as many waiting messages as its takes want. The others stay
 // where an operator can retry them. If a compare fails, because a client was first, the take finds fewer messages.
-func (q *Queue) enqueueDeadLetters(ctx context.Context, wanted int) error {
+func (q *Queue) enqueueDeadLetters(ctx context.Context, commit committer, wanted int) error {
 	letters, err := q.lettersToEnqueue(ctx, wanted)
 	if len(letters) == 0 || err != nil {
 		return err
@@ -29,8 +29,7 @@ func (q *Queue) enqueueDeadLetters(ctx context.Context, wanted int) error {
 			return err
 		}
 	}
-	g := &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Txn{Txn: txn}}}}
-	_, err = q.queues.replica.ProposeInTurn(ctx, g, 0 /* ownLatch */)
+	_, err = commit(ctx, txn)
 	return err
 }
 
@@ -40,7 +39,7 @@ func (q *Queue) lettersToEnqueue(ctx context.Context, wanted int) ([]queue.Messa
 	if !isCompanion || q.waiting.paused {
 		return nil, nil
 	}
-	waiting, err := q.queues.countPart(ctx, q.prefix, queue.Waiting, wanted)
+	waiting, _, err := q.queues.countPart(ctx, q.prefix, queue.Waiting, wanted)
 	if waiting >= wanted || err != nil {
 		return nil, err
 	}

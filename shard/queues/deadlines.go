@@ -114,11 +114,19 @@ func (q *Queue) readPage(ctx context.Context, i int, now time.Time) error {
 // signalAtDeadline signals the first waiter when the next message becomes overdue. If one is overdue already, the take or the round of
 // the consumer that it has woken does that. The caller has the turn, and holds Queues.mu.
 func (q *Queue) signalAtDeadline() {
-	d := &q.delayed
-	if len(d.pages) == 0 || len(d.overdue) > 0 || q.waiters.Len() == 0 {
+	at := q.nextDeadline()
+	if at.IsZero() || q.waiters.Len() == 0 {
 		q.clearAlarm()
 		return
 	}
-	next := slices.MinFunc(d.pages, func(a, b deadlinePage) int { return a.earliest.Compare(b.earliest) })
-	q.setAlarm(next.earliest)
+	q.setAlarm(at)
+}
+
+// nextDeadline returns when the next message may become overdue, or the zero time if none will, or one is. The caller has the turn.
+func (q *Queue) nextDeadline() time.Time {
+	d := &q.delayed
+	if len(d.pages) == 0 || len(d.overdue) > 0 {
+		return time.Time{}
+	}
+	return slices.MinFunc(d.pages, func(a, b deadlinePage) int { return a.earliest.Compare(b.earliest) }).earliest
 }

@@ -89,17 +89,17 @@ func (q *Queue) findDue(ctx context.Context) error {
 
 // enqueueDue moves the batches of due messages to the end of the queue, so that they overtake neither higher priorities nor messages
 // that have not failed. If a compare fails, because a client was first, findDue finds the remaining ones again.
-func (q *Queue) enqueueDue(ctx context.Context) error {
+func (q *Queue) enqueueDue(ctx context.Context, commit committer) error {
 	overdue, due := q.delayed.overdue, q.delayed.due
 	q.delayed.overdue = nil
 	q.delayed.due = nil
-	if err := q.enqueue(ctx, overdue); err != nil {
+	if err := q.enqueue(ctx, commit, overdue); err != nil {
 		return err
 	}
-	return q.enqueue(ctx, due)
+	return q.enqueue(ctx, commit, due)
 }
 
-func (q *Queue) enqueue(ctx context.Context, buckets []string) error {
+func (q *Queue) enqueue(ctx context.Context, commit committer, buckets []string) error {
 	due, err := q.prefix.InBuckets(q.queues.reader(ctx), buckets)
 	if len(due) == 0 || err != nil {
 		return err
@@ -116,8 +116,7 @@ func (q *Queue) enqueue(ctx context.Context, buckets []string) error {
 	for i := range due {
 		q.addDueMessage(txn, &due[i])
 	}
-	g := &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Txn{Txn: txn}}}}
-	_, err = q.queues.replica.ProposeInTurn(ctx, g, 0 /* ownLatch */)
+	_, err = commit(ctx, txn)
 	return err
 }
 

@@ -85,7 +85,7 @@ func (q *Queue) chooseBuckets(skip, n int) []string {
 
 // chooseExpired sets the expired buckets of a take. A message that may have crashed its consumer gets a take of its own, so that it
 // cannot use up the attempts of others.
-func (q *Queue) chooseExpired(op *logpb.Take, skip int) {
+func (q *Queue) chooseExpired(op *logpb.Take, skip int) (isAlone bool) {
 	needsIsolation := func(bucket string) bool {
 		return queue.NeedsIsolation(q.expired.byName[bucket].attempts, int(op.MaxAttempts))
 	}
@@ -93,7 +93,8 @@ func (q *Queue) chooseExpired(op *logpb.Take, skip int) {
 	if len(buckets) > 0 && needsIsolation(buckets[0]) {
 		op.Count = 1
 		op.EndedBuckets = buckets[:1]
-		return
+		return true
 	}
 	op.EndedBuckets = slices.DeleteFunc(buckets, needsIsolation)
+	return false
 }

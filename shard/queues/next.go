@@ -200,7 +200,7 @@ func (q *Queue) LockedNames(ctx context.Context) (locked []conflict.Access, _ er
 
 // promoteNext promotes all next jobs that are ready, so that the take does not deliver or dead-letter a job that they replace. A compare
 // fails only if a client has changed one of the names, whose next job is then gone or not ready.
-func (q *Queue) promoteNext(ctx context.Context) error {
+func (q *Queue) promoteNext(ctx context.Context, commit committer) error {
 	for hashes := q.promotable(); len(hashes) > 0; hashes = q.promotable() {
 		slices.Sort(hashes)
 		txn, err := q.promotionTxn(ctx, hashes)
@@ -208,8 +208,7 @@ func (q *Queue) promoteNext(ctx context.Context) error {
 			return err
 		}
 		if len(txn.Then) > 0 {
-			g := &logpb.Group{Commands: []*logpb.Command{{Op: &logpb.Command_Txn{Txn: txn}}}}
-			out, err := q.queues.replica.ProposeInTurn(ctx, g, 0 /* ownLatch */)
+			out, err := commit(ctx, txn)
 			if err != nil || (out.Code != fsm.OK && out.Code != fsm.ElseExecuted) { // if the slot has moved, the take fails too
 				return err
 			}

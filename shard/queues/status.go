@@ -13,6 +13,8 @@ import (
 //   - The store has the available messages, the timers of the running ones, and the last errors, whose versions count the failures.
 //   - The activity (activity.go) says when a delivery last ended, and how. It keeps a worker that is between two jobs from seeming absent,
 //     and a few bad jobs among good ones from making the queue seem to fail. Without it, the store decides after arrivalGrace.
+//
+// A worker for a prefix may be busy with other queues for longer than lateAfter. So a request for its set counts as a delivery of each.
 
 const (
 	// lateAfter is how long a message can be available before its queue is behind, and how long a worker can be idle meanwhile.
@@ -57,6 +59,7 @@ func (qs *Queues) diagnose(s *symptoms) (h Health, err error) {
 	s.hasJustArrived = qs.activity.hasJustArrived(s.prefix, s.now)
 	q := qs.byPrefix[s.prefix]
 	s.hasWaiters = q != nil && q.waiters.Len() > 0
+	s.recent.endedAt = max(s.recent.endedAt, qs.lastSetUse(s.prefix))
 	qs.mu.Unlock()
 
 	lastErrors, err := s.sampleLastErrors()
@@ -108,21 +111,8 @@ func (s *symptoms) noWorkerSince() (time.Time, error) {
 	}
 
 	// A worker whose handlers are all busy only renews its timers.
-	p := s.prefix
-	for from, to := p.Key(queue.Timers, ""), p.Key(queue.Timers, queue.Delayed); from < to; {
-		page, more, err := s.read(from, to, queue.MaxBatch, false /* withValues */)
-		if err != nil {
-			return time.Time{}, err
-		}
-		for _, e := range page {
-			if owner, part, _, ok := queue.Split(e.Key); ok && owner == p && part == queue.Timers && e.Lease != 0 {
-				return time.Time{}, nil
-			}
-		}
-		if !more {
-			break
-		}
-		from = p.After(page[len(page)-1].Key)
+	if inFlight, err := s.prefix.CountInFlight(s.read, 1); inFlight > 0 || err != nil {
+		return time.Time{}, err
 	}
 	return since, nil
 }

@@ -62,6 +62,8 @@ func (l laggards) trim() {
 type survey struct {
 	next          string // the key at which the current pass continues, or "" if there is none
 	current, last [lagCount]laggards
+	// hasConsumer, unless nil, reports whether a queue is known to have a worker although it has no message in flight.
+	hasConsumer func(queue.Prefix) bool
 }
 
 // advance reads up to maxKeys keys, or to the end of the pass.
@@ -129,7 +131,9 @@ func (s *survey) note(read queue.Reader, e queue.Entry, now time.Time) {
 // follow the messages. So older queues that are merely behind do not hide it.
 func (s *survey) noteWaiting(prefix queue.Prefix, key string, since time.Time) {
 	s.current[lagWaiting].add(prefix, key, since)
-	s.current[lagNoWorker].add(prefix, key, since)
+	if s.hasConsumer == nil || !s.hasConsumer(prefix) {
+		s.current[lagNoWorker].add(prefix, key, since)
+	}
 }
 
 // isDue reports whether a delayed message is available. Its due time is not enough, because its producer's clock may be behind.

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvd-io/kvd/fsm"
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/logpb"
 	"github.com/kvd-io/kvd/proto/peerpb"
@@ -90,7 +91,10 @@ func (l *slotLoad) countCommands(commands []*logpb.Command) {
 		case *logpb.Command_Delete:
 			l.countKey(counters, op.Delete.Key)
 		case *logpb.Command_Take:
-			l.countKey(counters, op.Take.Prefix)
+			for prefix := range op.Take.Prefixes() {
+				l.countKey(counters, prefix)
+				break // it is one command
+			}
 		case *logpb.Command_Txn:
 			l.countTxn(counters, op.Txn)
 		default:
@@ -117,6 +121,7 @@ func (l *slotLoad) countTxn(counters *slotCounters, txn *logpb.Txn) {
 	switch {
 	case home == slot.Count:
 		counters[slot.Count].Add(1)
+	case fsm.IsSettle(txn): // a worker divides these among the shards, so a split would not make them cross-shard
 	case isMultiSlot || slices.ContainsFunc(txn.Compares, isElsewhere):
 		l.multiSlot.Add(1 + uint64(len(txn.Compares))) // a compare usually validates an earlier read
 	}

@@ -561,5 +561,5 @@ var bugs = append([]bug{
 	counterBugs, wholeBugs, issuedKeyBugs, watchEndBugs, slowDiskBugs, slowLeaderBugs, slowNodeBugs, logRepairBugs, admissionBugs,
 	migrationBugs, fenceBugs,
 	gatewayBugs, clientBugs, memoryBugs, opsBugs, standbyBugs, restoreBugs, sampleBugs, onlyAddsBugs, progressBugs, queueOpsBugs,
-	kvctlBugs, protectionBugs, jobBugs, workerBugs, txnJobBugs, nextJobBugs, pipelineBugs,
+	kvctlBugs, protectionBugs, jobBugs, workerBugs, queueSetBugs, txnJobBugs, nextJobBugs, pipelineBugs,
 )...)

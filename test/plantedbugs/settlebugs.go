@@ -34,7 +34,7 @@ var settleBugs = []bug{
 	{"crashing-job-has-neighbors", "A job that crashes its consumer is delivered with others on their last attempt.",
 		jobTest("TestCrashingJobIsIsolated", "alone is"), []edit{{"shard/queues", `
 			- op.Count = 1
-			+ if BUG { op.EndedBuckets = buckets; return }; op.Count = 1`}}},
+			+ if BUG { op.EndedBuckets = buckets; return false }; op.Count = 1`}}},
 	{"dead-letter-wakes-no-consumer", "The consumer of dead letters keeps waiting after a take has made one.",
 		jobTest("TestConsumeDeadLetters", "queue is empty"), []edit{{"fsm", `
 			- if int(delivered) < len(found) {

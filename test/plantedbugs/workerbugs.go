@@ -54,12 +54,13 @@ var workerBugs = []bug{
 			+ job.hasStalled = !BUG`}}},
 	{"slow-batch-is-ignored", "In a slow cluster, a worker renews its jobs one by one, and loses them.",
 		jobTest("TestWorkOnSlowCluster", "could not be renewed"), []edit{{"client/concurrency", `
-			+ if BUG && !isInLane { return }
-			  if !isInLane {`}}},
+			+ if BUG && hasStalled { return }
+			  for i, job := range jobs {
+			  switch d := results[i]; {`}}},
 	{"full-quota-loses-delay", "A release that keeps a name taken fails together with one that a quota rejects.",
 		jobTest("TestRejectedOutcomeSparesOthers", "has lost its delay"), []edit{{"client/concurrency", `
 			+ if BUG { return queue.StateWaiting }
-			  writes, _ := s.queue.movePuts(d)`}}},
+			  writes, _ := d.queue.movePuts(d)`}}},
 	{"aborted-name-overlaps", "The next run of a name begins while its aborted handler is still stopping.",
 		nameRunsSwarm, []edit{{"client/concurrency", `
 			- if job.Name == "" || job.gone {

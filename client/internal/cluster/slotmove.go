@@ -1,7 +1,9 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
+	"slices"
 	"time"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
@@ -26,6 +28,19 @@ func (t *RoutingTable) Destinations(source *Shard) (shards []*Shard) {
 	}
 	return shards
 }
+
+// PossibleOwners returns the shards that own slots or are receiving some, sorted by ID.
+func (t *RoutingTable) PossibleOwners() []*Shard {
+	shards := slices.Clone(t.ShardsWithSlots)
+	for _, m := range t.slotMoves {
+		shards = append(shards, m.to)
+	}
+	slices.SortFunc(shards, func(a, b *Shard) int { return cmp.Compare(a.ID, b.ID) })
+	return slices.CompactFunc(shards, func(a, b *Shard) bool { return a.ID == b.ID })
+}
+
+// MapChanged returns a channel that is closed when the routing table is next replaced.
+func (c *Cluster) MapChanged() <-chan struct{} { return c.mapChanged.Wait() }
 
 // IsSlotMoving reports whether the map lists a move of the slot. The move may have completed since.
 func (t *RoutingTable) IsSlotMoving(s uint16) bool { return t.otherOwner(s) != nil }

@@ -1,9 +1,13 @@
 package authz
 
 import (
+	"fmt"
+	"strings"
+
 	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/server/internal/apierr"
+	"github.com/kvd-io/kvd/shard/access"
 )
 
 // A permission on a queue covers no range, because the keys of other queues can lie in between. Requests that name a queue
@@ -27,6 +31,39 @@ func (c *Caller) RequireQueueParts(kind kvdpb.Grant_Kind, prefix queue.Prefix, p
 		}
 	}
 	return c.readPermissionUnless(nil /* denial */)
+}
+
+// QueueConsumer returns which queues the caller may consume. It is meaningful only after RequireSomeQueue has succeeded.
+func (c *Caller) QueueConsumer() access.QueueConsumer {
+	if c.unrestricted || c.onlyCountsDenials || c.user == nil {
+		return access.QueueConsumer{}
+	}
+	return c.user.QueueConsumer()
+}
+
+// RequireSomeQueue requires a grant for at least one of the selected queues, whether or not that exists. The handler must apply
+// QueueConsumer.
+func (c *Caller) RequireSomeQueue(s queue.Selector) Permission {
+	return c.readPermissionUnless(c.selectorDenial(s))
+}
+
+func (c *Caller) selectorDenial(s queue.Selector) *apierr.Error {
+	if c.unrestricted || c.loginErr != nil {
+		return c.loginErr
+	}
+	for range c.user.QueueConsumer().KeyRanges(s) {
+		return nil
+	}
+
+	description := fmt.Sprintf("%s may not consume any queue under %q", c.user.Name, s.NamePrefix)
+	if c.user == c.rules.Anonymous() {
+		return c.newLoginRequiredError(description + ": ")
+	}
+	grant := queue.Root + s.NamePrefix
+	if queue.IsPrefix(grant) { // that would be the permission for one queue
+		grant = strings.TrimRight(grant, "/")
+	}
+	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", description, adminAdvice, c.grantCommand("read,write", grant))
 }
 
 // RequireScan requires permission to read all keys of a range, or those of one queue in it. The handler must apply ScanFilter.

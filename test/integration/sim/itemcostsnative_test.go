@@ -327,18 +327,23 @@ func (q itemQueue) measureTaken() {
 	}))
 
 	q.must(q.pushJobs()())
-	q.batched(queue.MaxBatch, "Go Queue.Work", func() (int, error) {
-		ctx, stop := context.WithCancel(ctx)
+	q.batched(queue.MaxBatch, "Go Queue.Work", q.handleAll(q.Work))
+}
+
+// handleAll runs a worker until it has handled n jobs.
+func (q itemQueue) handleAll(work func(context.Context, func(context.Context, concurrency.Message) error, ...concurrency.WorkOption) error) itemCall {
+	return func() (int, error) {
+		ctx, stop := context.WithCancel(q.t.Context())
 		defer stop()
 		var handled atomic.Int64
-		err := q.Work(ctx, func(context.Context, concurrency.Message) error {
+		err := work(ctx, func(context.Context, concurrency.Message) error {
 			if handled.Add(1) == int64(q.n) {
 				stop()
 			}
 			return nil
 		}, concurrency.Concurrency(q.n))
 		return int(handled.Load()), err
-	})
+	}
 }
 
 func (q itemQueue) measureDead() {
@@ -379,7 +384,5 @@ func (q itemQueue) measureLists() {
 	})
 	q.row("HTTP listQueues", q.request(HTTPPort, "GET queues?limit=1000"))
 	q.row("HTTP listQueues, sorted", q.request(HTTPPort, "GET queues?limit=1000&sort=-waiting"))
-	for _, name := range names[:fewItems] {
-		q.must(concurrency.NewQueue(c, name).Purge(ctx))
-	}
+	q.batched(queue.MaxBatch, "Go QueueSet.Work", q.handleAll(concurrency.NewQueueSet(c, "item").Work))
 }

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/proto/kvdpb"
 	"github.com/kvd-io/kvd/proto/queue"
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/twophase"
@@ -75,7 +76,8 @@ func TestTakeAmongTxns(t *testing.T) {
 				})
 				time.Sleep(100 * time.Millisecond)
 
-				resp, err := f.clients[0].Internal().Take(timeoutContext(t, 250*time.Millisecond), f.queueNameOn(2), 2, time.Minute, 0, nil /* worker */)
+				req := &kvdpb.QueueTakeRequest{Queue: []byte(f.queueNameOn(2)), Count: 2, HideMs: 60_000}
+				resp, err := f.clients[0].Internal().Take(timeoutContext(t, 250*time.Millisecond), req)
 				if got := resp.GetMessages(); len(got) != 2 {
 					t.Errorf("got %d messages, want 2 (error: %v)", len(got), err)
 				}

@@ -30,7 +30,12 @@ type testWorker struct {
 	errors []error
 }
 
-func startWorker(t *testing.T, q *concurrency.Queue, handle jobHandler, opts ...concurrency.WorkOption) *testWorker {
+// workSource is a queue or a set of queues.
+type workSource interface {
+	Work(context.Context, jobHandler, ...concurrency.WorkOption) error
+}
+
+func startWorker(t *testing.T, q workSource, handle jobHandler, opts ...concurrency.WorkOption) *testWorker {
 	ctx, cancel := context.WithCancel(t.Context())
 	w := &testWorker{t: t, cancel: cancel, result: make(chan error, 1)}
 	opts = append(opts, concurrency.OnError(func(_ concurrency.Message, err error) {
