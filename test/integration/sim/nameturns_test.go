@@ -201,6 +201,27 @@ func TestRejectedOutcomeSparesOthers(t *testing.T) {
 	})
 }
 
+// TestRejectionSparesLaterOutcomes: that also holds for the outcomes beyond the first transaction of a large settle.
+func TestRejectionSparesLaterOutcomes(t *testing.T) {
+	const released = 1000
+	withQueueCluster(t, 1, func(t *testing.T, _ *Cluster, s *concurrency.Session) {
+		q := s.Queue("jobs", concurrency.Visibility(time.Hour))
+		pushEach(t, s.Client(), released+3, "", "jobs")
+		var outcomes []concurrency.Outcome
+		for _, m := range popExactly(t, q, released+2) {
+			outcomes = append(outcomes, concurrency.Outcome{ID: m.ID, Action: concurrency.ActionRelease})
+		}
+		outcomes[released].Action = concurrency.ActionAck
+		outcomes[released+1].Delay = time.Hour
+		fillWaitingQuota(t, s)
+
+		if _, err := q.Settle(t.Context(), outcomes...); !errors.Is(err, client.ErrQuota) {
+			t.Errorf("got %v, want ErrQuota", err)
+		}
+		wantQueueDepth(t, q, concurrency.Depth{Waiting: 1, Taken: released, Delayed: 1})
+	})
+}
+
 // TestNameStaysTakenOnFullDisks: full disks accept the release with which a shutdown leaves a job in flight.
 func TestNameStaysTakenOnFullDisks(t *testing.T) {
 	onFullDisks(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, fill func()) {

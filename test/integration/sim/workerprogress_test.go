@@ -229,3 +229,60 @@ func TestWorkOnSlowCluster(t *testing.T) {
 		wantQueueDepth(t, q, concurrency.Depth{})
 	})
 }
+
+// TestStalledOutcomesApplyOnce: an outcome that is sent both in a stalled batch and singly takes effect once, and no job is reported as lost.
+func TestStalledOutcomesApplyOnce(t *testing.T) {
+	const each = 10
+	results := map[string]error{
+		"succeeds": nil,
+		"fails":    errors.New("failed"),
+		"snoozes":  concurrency.Snooze(0),
+		"gives up": concurrency.GiveUp(errors.New("failed")),
+	}
+	wantAttempts := map[string][]int{"succeeds": {1}, "fails": {1, 2}, "snoozes": {1, 1}, "gives up": {1}}
+
+	for _, isSet := range []bool{false, true} {
+		withQueueCluster(t, 1, func(t *testing.T, c *Cluster, s *concurrency.Session) {
+			noBackoff := concurrency.Backoff(0, 0)
+			q := concurrency.NewQueue(s.Client(), "jobs", noBackoff)
+			source := workSource(q)
+			if isSet {
+				source = concurrency.NewQueueSet(s.Client(), "jobs", noBackoff)
+			}
+			for kind := range results {
+				for i := range each {
+					noError(t, errorOf(q.PushJob(t.Context(), fmt.Sprint(kind, i), []byte(kind))))
+				}
+			}
+
+			var mu sync.Mutex // guards attempts
+			attempts := make(map[string][]int)
+			w := startWorker(t, source, func(ctx context.Context, m concurrency.Message) error {
+				sleepFor(ctx, 11*time.Second) // its renewal is in flight when it ends
+				mu.Lock()
+				defer mu.Unlock()
+				attempts[m.Name] = append(attempts[m.Name], m.Attempts)
+				if len(attempts[m.Name]) > 1 {
+					return nil
+				}
+				return results[string(m.Value)]
+			}, concurrency.Concurrency(each*len(results)))
+			time.Sleep(time.Second)
+			c.Disk("n1").SetSyncDelay(2100 * time.Millisecond)
+			time.Sleep(2 * time.Minute)
+			c.Disk("n1").SetSyncDelay(0)
+
+			if errs := w.stop(); len(errs) != 2*each {
+				t.Errorf("%T: got the errors %v, want only the %d of the handlers", source, errs, 2*each)
+			}
+			for kind, want := range wantAttempts {
+				for i := range each {
+					if got := attempts[fmt.Sprint(kind, i)]; !slices.Equal(got, want) {
+						t.Errorf("%T: a job that %s has had the attempts %v, want %v", source, kind, got, want)
+					}
+				}
+			}
+			wantQueueDepth(t, q, concurrency.Depth{Dead: each})
+		})
+	}
+}
