@@ -228,9 +228,14 @@ func (r *reach) suggest(rng *rand.Rand) (chosen []string) {
 	}
 
 	rng.Shuffle(len(pairs), func(i, j int) { pairs[i], pairs[j] = pairs[j], pairs[i] })
-	for _, pair := range pairs {
-		if len(chosen) < 2*maxSuggestedWorkloads {
-			add(strings.Split(pair, "+")...)
+	// The pairs that lack only one feature come first, because a run has space for twice as many of those.
+	for _, mayLackBoth := range []bool{false, true} {
+		for _, pair := range pairs {
+			a, b, _ := strings.Cut(pair, "+")
+			lacksBoth := len(chosen) > 0 && !slices.Contains(chosen, a) && !slices.Contains(chosen, b)
+			if len(chosen) < 2*maxSuggestedWorkloads && (mayLackBoth || !lacksBoth) {
+				add(a, b)
+			}
 		}
 	}
 	return chosen
