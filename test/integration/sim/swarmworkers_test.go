@@ -118,14 +118,19 @@ func (r *workRound) roundTrips(n int) time.Duration {
 
 // work runs a worker until ctx ends.
 func (r *workRound) work(ctx context.Context, q *concurrency.Queue, handle jobHandler, opts ...concurrency.WorkOption) {
+	if err := r.tryWork(ctx, q, handle, opts...); err != nil {
+		r.violation("the worker has ended with %v", err)
+	}
+}
+
+// tryWork is work for a worker that may end with an error.
+func (r *workRound) tryWork(ctx context.Context, source workSource, handle jobHandler, opts ...concurrency.WorkOption) error {
 	onError := concurrency.OnError(func(m concurrency.Message, _ error) {
 		if m.ID == "" {
 			r.failed.Store(true)
 		}
 	})
-	if err := q.Work(ctx, handle, append(opts, onError)...); err != nil {
-		r.violation("the worker has ended with %v", err)
-	}
+	return source.Work(ctx, handle, append(opts, onError)...)
 }
 
 // playStops stops workers while their batches arrive and run. No timer expires, and no handler fails before a stop, so no job may lose
