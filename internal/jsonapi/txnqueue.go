@@ -10,7 +10,6 @@ import (
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/internal/duration"
-	"github.com/kvd-io/kvd/proto/queue"
 )
 
 // Push adds a message to a queue.
@@ -274,9 +273,6 @@ func (r *queueResolver) writesOf(ctx context.Context, op Op) ([]client.Op, error
 
 	ack := r.acks[0]
 	r.acks = r.acks[1:]
-	if timer, isOwn := queue.PrefixOf(op.Ack.Queue).OwnTimer(op.Ack.ID); isOwn {
-		return []client.Op{ack, client.OpDelete(timer)}, nil
-	}
 	return []client.Op{ack}, nil
 }
 
