@@ -143,7 +143,16 @@ func (o *owner) readPages(ctx context.Context, cl *client.Client, rng *rand.Rand
 
 	var kvs []client.KeyValue
 	for token := ""; token == "" || pauseRandomly(ctx, rng, maxPause); {
-		page, err := cl.RangePage(ctx, options...)
+		var page client.Page
+		var err error
+		triesOtherRevision := past && token != ""
+		if triesOtherRevision {
+			// Unless this is rejected, the page must continue the token's snapshot.
+			page, err = cl.RangePage(ctx, append(slices.Clip(options), client.AtRevision(o.LastRevision()))...)
+		}
+		if !triesOtherRevision || errors.Is(err, client.ErrInvalid) {
+			page, err = cl.RangePage(ctx, options...)
+		}
 		o.recordRead(cl, history.CallRange, read.request, err)
 		if err != nil {
 			return
