@@ -30,7 +30,7 @@ func TestEmptyAndMistypedFlags(t *testing.T) {
 		}
 
 		for _, flag := range c.flags {
-			name := strings.Fields(flag)[0]
+			name, _, _ := strings.Cut(strings.Fields(flag)[0], "=")
 			var values []string
 			if !slices.Contains(emptyFlagsWithMeaning, strings.TrimPrefix(cmd.CommandPath(), "kvctl ")+" "+name) {
 				values = append(values, "")

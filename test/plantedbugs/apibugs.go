@@ -51,7 +51,7 @@ var apiBugs = []bug{
 	// The release panics at this point. A panic does not count as a catch, so this bug returns an error.
 	{"queue-backlog-fails", "A priority queue cannot deliver once higher priorities fill the response.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestPriorityQueueBacklog$"}, []edit{{"shard/queues", `
-			+ if BUG && waiting.Full { return 0, context.Canceled }
+			+ if BUG && waiting.Full { return 0, 0, context.Canceled }
 			  if waiting.Full && len(waiting.Found) < limit {`}}},
 	{"barrier-opens-for-one", "A canceled Enter misses a participant that has entered and left.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestCanceledEnterAfterOpening$"}, []edit{{"client/concurrency", `

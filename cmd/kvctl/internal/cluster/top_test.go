@@ -1,6 +1,8 @@
 package cluster
 
 import (
+	"bufio"
+	"errors"
 	"regexp"
 	"strings"
 	"testing"
@@ -19,7 +21,8 @@ func TestTopPrintsHotKeys(t *testing.T) {
 		{Op: "get", Key: strings.Repeat("я", 100), User: "web", Calls: 10},
 	}}})
 	var out strings.Builder
-	if err := printTop(&cli.App{Stdout: &out}, top); err != nil {
+	app := &cli.App{Stdout: bufio.NewWriter(&out)}
+	if err := errors.Join(printTop(app, top), app.Stdout.Flush()); err != nil {
 		t.Fatal(err)
 	}
 	want := regexp.MustCompile(`\nHOT KEY .*\nusers/7 +70 +70% .* web\n"users/\\xff\\x1b" +20 .*\nя{59}… +10 .*\n\nPREFIX `)
