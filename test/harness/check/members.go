@@ -55,7 +55,7 @@ func AwaitMembers(ctx context.Context, cl *client.Client, nodes []string) error 
 		if err == nil {
 			return nil
 		}
-		if ctx.Err() == nil || last == nil {
+		if !errors.Is(err, context.DeadlineExceeded) || last == nil {
 			last = err
 		}
 		select {
