@@ -23,7 +23,13 @@ const (
 // measureRates returns how many calls of each workload are served in one rateWindow.
 func (s *swarm) measureRates() map[string]int {
 	time.Sleep(warmUpTime + rateWindow)
-	return s.recorder.ServedSince(s.recorder.Elapsed() - rateWindow)
+	rates := s.recorder.ServedSince(s.recorder.Elapsed() - rateWindow)
+
+	// The hot pairs keep turning to keys on two shards. A default cluster has none yet, so this rate is not that workload's.
+	if s.has(defaultLayout) {
+		delete(rates, hotPairs)
+	}
+	return rates
 }
 
 // awaitRecovery checks that the nodes, the pending moves and then every client recover in time.
