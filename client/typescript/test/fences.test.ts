@@ -64,7 +64,7 @@ async function startRecorder(t: TestContext, cluster = "a") {
       const results = Array(2).fill({ get: { kv: null }, job_state: { state: "none" } });
       const lists = { kvs: [], entries: [], versions: [], queues: [], messages: [], queue: [], locks: [] };
       req.resume();
-      res.end(JSON.stringify({ ...LOCK, ...lists, revision: 1, state: "none", succeeded: true, results }));
+      res.end(JSON.stringify({ ...LOCK, ...lists, revision: 1, state: "none", succeeded: true, purged: 0, results }));
     }
   });
   node.cluster = cluster;
