@@ -32,11 +32,12 @@ const (
 var _ = registerFeatures(
 	setting(gathering, 30, func(s *swarm, _ *rand.Rand) { s.config.Gathers = true }).disturbing(slotOwners),
 	feature{name: hotPairs, percent: 15, needs: []string{gathering}, start: startHotPairs},
+	// Its limits leave a page of a copy only a few keys, so the moves of a split take thousands of round trips.
 	feature{
 		name:       defaultLayout,
 		percent:    10,
 		needs:      []string{smallLimits},
-		uses:       smallKeyspace | history.DiskSpace,
+		uses:       smallKeyspace | nearbyNodes | history.DiskSpace,
 		disturbs:   slotOwners,
 		constant:   true,
 		background: true,
