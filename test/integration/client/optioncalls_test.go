@@ -201,7 +201,14 @@ var optionCalls = map[string]optionCall{
 		s.work(s.session.PriorityQueue(s.dir, opts...).Queue)
 	}),
 
-	"Queue.Work": callWith((*optionScene).runWorker),
+	"NewQueueSet": callWith((*optionScene).consumeSet),
+
+	"Queue.Work": callWith(func(s *optionScene, opts []concurrency.WorkOption) {
+		s.runWorker(s.session.Queue(s.dir, concurrency.MaxAttempts(1)).Work, opts)
+	}),
+	"QueueSet.Work": callWith(func(s *optionScene, opts []concurrency.WorkOption) {
+		s.runWorker(concurrency.NewQueueSet(s.session.Client(), s.dir, concurrency.MaxAttempts(1)).Work, opts)
+	}),
 
 	"Queue.PushWith": pushCall(func(s *optionScene, q *concurrency.Queue, opts []concurrency.PushOption) error {
 		return q.PushWith(s.ctx, nil, opts...)
@@ -362,16 +369,48 @@ func (s *optionScene) work(q *concurrency.Queue) {
 	}
 }
 
+// consumeSet lets one job of a set fail, takes another without settling it, and then counts those that are available.
+func (s *optionScene) consumeSet(opts []concurrency.QueueOption) {
+	q := s.session.Queue(s.dir)
+	set := concurrency.NewQueueSet(s.session.Client(), s.dir, opts...)
+	s.note(q.Push(s.ctx, nil))
+
+	ctx, stop := context.WithTimeout(s.ctx, 5*time.Second)
+	defer stop()
+	fail := func(context.Context, concurrency.Message) error { return errors.ErrUnsupported }
+	s.note(set.Work(ctx, fail, concurrency.OnError(func(concurrency.Message, error) { stop() })))
+	for _, m := range must(q.List(s.ctx, concurrency.StateDelayed, 1, "" /* token */)).Messages {
+		s.note(time.Until(m.Due).Round(time.Hour))
+	}
+
+	pop := func(n int) int {
+		source, err := set.Find(s.ctx)
+		if err != nil {
+			return 0
+		}
+		return len(must(set.TryPopFrom(s.ctx, source, n)))
+	}
+	s.note(q.Push(s.ctx, nil), q.Push(s.ctx, nil), pop(1))
+	for _, m := range must(q.List(s.ctx, concurrency.StateTaken, 1, "" /* token */)).Messages {
+		s.note(m.Worker)
+	}
+	time.Sleep(5 * time.Second)
+	s.note(pop(3), pop(3))
+}
+
+// workFunc is the method Work of a queue or a set.
+type workFunc func(context.Context, func(context.Context, concurrency.Message) error, ...concurrency.WorkOption) error
+
 // runWorker lets one job fail, and stops the worker while two others hang.
-func (s *optionScene) runWorker(opts []concurrency.WorkOption) {
-	q := s.session.Queue(s.dir, concurrency.MaxAttempts(1))
+func (s *optionScene) runWorker(work workFunc, opts []concurrency.WorkOption) {
+	q := s.session.Queue(s.dir)
 	s.note(q.Push(s.ctx, []byte("fails")), q.Push(s.ctx, nil), q.Push(s.ctx, nil))
 	ctx, stop := context.WithTimeout(s.ctx, 5*time.Second)
 	defer stop()
 
 	var runs atomic.Int64
 	began := time.Now()
-	err := q.Work(ctx, func(ctx context.Context, m concurrency.Message) error {
+	err := work(ctx, func(ctx context.Context, m concurrency.Message) error {
 		runs.Add(1)
 		if len(m.Value) == 0 {
 			<-ctx.Done()

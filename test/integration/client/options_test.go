@@ -101,6 +101,7 @@ var options = map[string]option{
 	"Worker":      fixed(concurrency.Worker("other")),
 	"DeadLetters": fixed(concurrency.DeadLetters()),
 	"MaxAttempts": fixed(concurrency.MaxAttempts(1)),
+	"MaxInFlight": fixed(concurrency.MaxInFlight(1)),
 	"Backoff":     fixed(concurrency.Backoff(time.Hour, time.Hour)),
 	"WallClock":   fixed(concurrency.WallClock(func() time.Time { return time.Now().AddDate(50, 0, 0) })),
 

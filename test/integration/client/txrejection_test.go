@@ -26,6 +26,7 @@ func rejectedCalls(q *concurrency.Queue, ackedID string) map[string]func(*client
 		"Put: fence":     func(tx *client.Tx) error { return tx.Put("k", nil, client.WithFence("lock", 0)) },
 		"Delete: key":    func(tx *client.Tx) error { return tx.Delete(longKey) },
 		"Get: key":       func(tx *client.Tx) error { return errorOf(tx.Get("")) },
+		"GetMany: key":   func(tx *client.Tx) error { return errorOf(tx.GetMany([]string{"k", ""})) },
 		"Range: limit":   func(tx *client.Tx) error { return firstError(tx.Range(client.Limit(-1))) },
 		"Range: bound":   func(tx *client.Tx) error { return firstError(tx.Range(client.From(longKey))) },
 		"Range: option":  func(tx *client.Tx) error { return firstError(tx.Range(client.Stale())) },
