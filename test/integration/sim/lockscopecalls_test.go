@@ -125,7 +125,7 @@ var otherCalls = map[string]string{
 	"Client": "Get GetWithInfo GetMany List History Range RangePage Count Watch NewCache " +
 		"Grant Revoke KeepAlive LeaseState Leases LeasePage " +
 		"AcquireLock RenewLock ReleaseLock UpdateLock ForceReleaseLock AwaitLock AwaitLockEnd LockState Locks ObserveLock",
-	"JobTxn":  "Plan ConfirmUnsent",
+	"JobTxn":  "Plan ConfirmUnsent FindConflict",
 	"Barrier": "Wait",
 	"Queue": "Depth Stats List Find Waiting WaitingMessages Dead DeadLetters GetJob JobState TakenAt Wait PushOps " +
 		"Pop PopMany TryPop TryPopMany Do Work Settle Ack Nack NackAfter Fail Release Renew",

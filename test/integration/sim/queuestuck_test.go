@@ -83,10 +83,25 @@ func TestStuckQueuesAmongMany(t *testing.T) {
 	})
 }
 
+// storeOtherKeys gives each queue more keys than a leader reads for a depth. None of them is a message.
+func storeOtherKeys(t *testing.T, cl *client.Client, names ...string) {
+	t.Helper()
+	for _, name := range names {
+		for batch := range 21 {
+			var txn client.Txn
+			for i := range 100 {
+				txn.Then = append(txn.Then, client.OpPut(fmt.Sprintf("queue/{%s}/z/%d/%d", name, batch, i), nil, client.AllowReserved()))
+			}
+			_, err := cl.Txn(t.Context(), txn)
+			noError(t, err)
+		}
+	}
+}
+
 // TestDepthSources: the leader's counts agree with those of a client that reads the keys, and take a single request.
 func TestDepthSources(t *testing.T) {
-	// A leader counts the messages of only so many queues.
-	for source, otherQueues := range map[string]int{"leader": 0, "keys": 1000} {
+	// A leader keeps the counts of only so many queues. Of the others, it reads the keys if they fit into one page.
+	for source, otherQueues := range map[string]int{"leader": 0, "page": 1000, "client": 1000} {
 		t.Run(source, func(t *testing.T) {
 			cfg := Config{Nodes: 1, Shards: 1, Latency: time.Millisecond}
 			withSettledCluster(t, cfg, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
@@ -106,7 +121,7 @@ func TestDepthSources(t *testing.T) {
 					if gotAge := now.Sub(cmp.Or(got.WaitingSince, now)); (gotAge - age).Abs() > time.Second {
 						t.Errorf("%s: got the age %v, want %v", q.Name(), gotAge, age)
 					}
-					if took := time.Since(began); (took <= 2*cfg.Latency) != (source == "leader") {
+					if took := time.Since(began); (took <= 2*cfg.Latency) != (source != "client") {
 						t.Errorf("%s: the depth took %v, want one round trip only if the leader counts", q.Name(), took)
 					}
 				}
@@ -119,6 +134,9 @@ func TestDepthSources(t *testing.T) {
 				for _, q := range []*concurrency.Queue{expired, hidden} {
 					enqueueJob(t, q, "job")
 					popJob(t, q, "job")
+				}
+				if source == "client" {
+					storeOtherKeys(t, cl, "all", "due", "expired", "hidden", "empty")
 				}
 				time.Sleep(20 * time.Second)
 
