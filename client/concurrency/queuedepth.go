@@ -14,7 +14,7 @@ import (
 )
 
 // The leader of a queue's shard usually has its depth in memory. It does not just after a restart or a slot move, and for more than
-// 1,000 queues. It then counts the keys of a short queue, and the client those of a long one.
+// 1,000 queues. It then counts the keys of a short queue, and leaves a long one to the client.
 
 // Depth is the number of messages in a queue, and whether it is paused.
 type Depth struct {

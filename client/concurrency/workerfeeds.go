@@ -21,7 +21,7 @@ const (
 	// minPatience is how long a pop keeps its slots at least. A shard that is always slower gets twice its latency.
 	minPatience = 500 * time.Millisecond
 	// presenceInterval is how often a worker without a free slot contacts the shards that have jobs for it. Otherwise their queues would
-	// seem to have no worker while it is busy with those of other shards.
+	// seem to have no worker while it is busy with other shards' queues.
 	presenceInterval = 5 * time.Second
 )
 

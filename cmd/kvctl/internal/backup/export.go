@@ -239,7 +239,7 @@ func (f *exportFlags) readOptions(ctx context.Context, c *client.Client) (opts [
 	return []client.RangeOption{client.AtRevision(revision)}, nil
 }
 
-// keys yields the keys under the prefix, and then with --queues those of its queues.
+// keys yields the keys under the prefix, and then with --queues its queues' keys.
 func (f *exportFlags) keys(ctx context.Context, c *client.Client, opts []client.RangeOption) iter.Seq2[client.KeyValue, error] {
 	return func(yield func(client.KeyValue, error) bool) {
 		for kv, err := range c.Range(ctx, append(selection(f.prefix, f.internal), opts...)...) {

@@ -18,7 +18,7 @@ import (
 // their records.
 type savedQueue struct {
 	prefix  queue.Prefix
-	jobs    []string               // the keys of the messages, including those of next jobs
+	jobs    []string               // the keys of the messages, including next jobs
 	records map[string]savedRecord // all other keys
 
 	// These are set by compare.

@@ -77,7 +77,7 @@ func (s QueueSet) QueueOf(key string) (_ queue.Prefix, ok bool) {
 	return p, ok && s.contains(p)
 }
 
-// KeyPrefixes returns disjoint prefixes that cover the keys of the queues, and perhaps those of others.
+// KeyPrefixes returns disjoint prefixes that cover the keys of the queues, and perhaps other queues too.
 func (s QueueSet) KeyPrefixes() []string {
 	tagged, untagged := queue.Root+string(s), queue.Root+"{"+string(s)
 	if _, hasTag := slot.OfPrefix([]byte(s)); hasTag || strings.HasPrefix(untagged, tagged) {
@@ -100,7 +100,7 @@ func (s QueueSet) RequireAll(ctx context.Context, c *client.Client, opts ...clie
 	return nil
 }
 
-// Keys yields the keys of the queues. Those of each queue are in order.
+// Keys yields the keys of the queues. Each queue's keys are in order.
 func (s QueueSet) Keys(ctx context.Context, c *client.Client, opts ...client.RangeOption) iter.Seq2[client.KeyValue, error] {
 	return func(yield func(client.KeyValue, error) bool) {
 		for _, prefix := range s.KeyPrefixes() {
@@ -119,7 +119,7 @@ func (s QueueSet) Keys(ctx context.Context, c *client.Client, opts ...client.Ran
 // list returns the queues that the user may read. After an error, it returns those that it has found.
 func (s QueueSet) list(ctx context.Context, c *client.Client) (map[queue.Prefix]bool, error) {
 	namePrefixes := []string{string(s)}
-	if len(s.KeyPrefixes()) > 1 { // the name of a companion has a tag even if that of its queue has none
+	if len(s.KeyPrefixes()) > 1 { // the name of a companion has a tag even if its queue's name has none
 		namePrefixes = append(namePrefixes, "{"+string(s))
 	} else if name := queue.PrefixOf(string(s)).Name(); name != string(s) {
 		namePrefixes = append(namePrefixes, name)
