@@ -65,6 +65,7 @@ var optionConstructors = map[string]struct {
 	"Visibility":  {make: concurrency.Visibility},
 	"Worker":      {make: concurrency.Worker, zero: ordinary},
 	"MaxAttempts": {make: concurrency.MaxAttempts, zero: asDefault},
+	"MaxInFlight": {make: concurrency.MaxInFlight, zero: asDefault},
 	"Backoff":     {make: concurrency.Backoff, zero: ordinary},
 	"CancelUpTo":  {make: concurrency.CancelUpTo},
 	"NamePrefix":  {make: concurrency.NamePrefix, zero: ordinary},
