@@ -128,9 +128,9 @@ func TestKeyWithTTL(t *testing.T) {
 	noError(t, err)
 
 	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/keys/login")
-	page.awaitText("Expires in 3 h (TTL 3 h).")
+	page.awaitText("(TTL 3 h 30 min).")
 	page.awaitText("expired")
 	page.eval(`document.querySelector("textarea").value = "bob"; document.querySelector("form button.main").click()`)
 	page.awaitText("version 2")
-	page.awaitText("Expires in 3 h (TTL 3 h).")
+	page.awaitText("(TTL 3 h 30 min).")
 }

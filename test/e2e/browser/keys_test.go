@@ -173,7 +173,7 @@ func createsKeys(p keysPage) {
 	p.typeInto(".new-key [name=ttl]", "210m")
 	p.click("Create")
 	p.awaitText(`Created key "missing".`)
-	p.awaitText("Expires in 3 h (TTL 3 h).")
+	p.awaitText("(TTL 3 h 30 min).")
 	p.wantValue("missing", "first value")
 
 	p.awaitTrue(`document.querySelector(".editor [name=ttl]").value === "3h30m"`)
@@ -317,7 +317,7 @@ func explainsExpiry(p keysPage) {
 	p.click("Save")
 	p.awaitText(`Failed to save key "brief". It has expired.`)
 	p.click("Save anyway")
-	p.awaitText("(TTL 60 min).")
+	p.awaitText("(TTL 1 h).")
 	p.wantValue("brief", "draft")
 }
 

@@ -26,12 +26,19 @@ export const bytes = n => {
   return (unit === 0 ? Math.round(n) : n.toFixed(1)) + " " + ["B", "KiB", "MiB", "GiB", "TiB", "PiB"][unit]
 }
 
-export const span = ms => {
-  const seconds = Math.round(ms / 1000)
-  for (const [size, name] of [[86400, "days"], [3600, "h"], [60, "min"]]) {
-    if (seconds >= 2 * size) return Math.floor(seconds / size) + " " + name
-  }
-  return seconds + " s"
+// From how many seconds on a span uses a pair of units, and their sizes in seconds.
+const unitPairs = [[2 * 86400, 86400, "days", 3600, "h"], [3600, 3600, "h", 60, "min"], [120, 60, "min", 1, "s"]]
+
+/**
+ * span formats a duration in two units, such as 2 h 59 min, because one alone would be off by up to a third.
+ * @type {(ms: number) => string}
+ */
+export function span(ms) {
+  const seconds = Math.round(ms / 1000), pair = unitPairs.find(([from]) => seconds >= from)
+  if (!pair) return seconds + " s"
+  const [, major, majorName, minor, minorName] = pair
+  const rounded = Math.round(seconds / minor) * minor, rest = rounded % major / minor
+  return `${Math.floor(rounded / major)} ${majorName}` + (rest > 0 ? ` ${rest} ${minorName}` : "")
 }
 
 // timeOf returns the time of a revision, whose bits above the lowest twelve are milliseconds since 2020.
