@@ -32,7 +32,7 @@ func (c *queueCursor) advance(key string) {
 // PageOption is an option for QueuePage.
 type PageOption func(*queuePager)
 
-// NamePrefix selects the queues whose names begin with a prefix.
+// NamePrefix selects the queues whose names begin with a prefix. The prefix "{x}" also selects "x", which is the same name.
 func NamePrefix(prefix string) PageOption { return func(p *queuePager) { p.namePrefix = prefix } }
 
 // queuePager collects a page of queues.
@@ -95,7 +95,7 @@ func (p *queuePager) add(ctx context.Context, keyPrefix string) (more bool, err 
 
 		prefix, _, _, ok := queue.Split(kv.Key)
 		// A producer may read only the queue's timers.
-		isSelected := ok && p.readable.Covers(string(prefix)) && strings.HasPrefix(prefix.Name(), p.namePrefix)
+		isSelected := ok && p.readable.Covers(string(prefix)) && prefix.IsUnder(p.namePrefix)
 		switch {
 		case !isSelected && p.unrelatedKeys == maxUnrelatedKeys:
 			return true, nil

@@ -9,7 +9,7 @@ import (
 
 // Selector selects the queues that one consumer serves. It is comparable.
 type Selector struct {
-	// NamePrefix begins the names of the queues, in either spelling: "x" and "{x}" are the same queue.
+	// NamePrefix selects the queues that are under it; see Prefix.IsUnder.
 	NamePrefix string
 	// Dead selects the companions of these queues instead. They are never selected otherwise.
 	Dead bool
@@ -35,7 +35,13 @@ func (s Selector) Contains(p Prefix) bool {
 	if _, isNested := named.Parent(); isNested || isCompanion != s.Dead {
 		return false
 	}
-	return strings.HasPrefix(string(named[len(Root):len(named)-1]), s.NamePrefix) || strings.HasPrefix(named.Name(), s.NamePrefix)
+	return named.IsUnder(s.NamePrefix)
+}
+
+// IsUnder reports whether a queue's name begins with a prefix, or the prefix is its other spelling: "x" and "{x}" are the same queue.
+// Workers, lists and the commands for a tenant all use this rule.
+func (p Prefix) IsUnder(namePrefix string) bool {
+	return strings.HasPrefix(p.Name(), namePrefix) || p == PrefixOf(namePrefix)
 }
 
 // KeyPrefixes returns the prefixes of the keys of the selected queues. A name without a tag is stored in braces, so there can be two.

@@ -27,6 +27,10 @@ func TestSelector(t *testing.T) {
 		{Selector{NamePrefix: "{acme}/"}, PrefixOf("{acme}/mail"), true},
 		{Selector{NamePrefix: "{acme}/"}, PrefixOf("acme"), false},
 		{Selector{NamePrefix: "{acme}"}, PrefixOf("acme"), true},
+		{Selector{NamePrefix: "{acme}", Dead: true}, PrefixOf("acme").Companion(), true},
+		{Selector{NamePrefix: "{ac"}, PrefixOf("{acme}/mail"), true},
+		{Selector{NamePrefix: "{ac"}, PrefixOf("acme"), false},
+		{Selector{NamePrefix: "{"}, PrefixOf("acme"), false},
 		{Selector{NamePrefix: "}"}, PrefixOf("}odd"), false},
 		{Selector{Only: PrefixOf("acme")}, PrefixOf("{acme}/mail"), false},
 	} {

@@ -67,14 +67,10 @@ func QueueOf(key string) (_ queue.Prefix, ok bool) {
 // QueueSet is the queues whose names begin with a prefix.
 type QueueSet string
 
-func (s QueueSet) contains(p queue.Prefix) bool {
-	return strings.HasPrefix(p.Name(), string(s)) || p == queue.PrefixOf(string(s)) // the name of "{x}" is "x"
-}
-
 // QueueOf is the function QueueOf for the keys of these queues.
 func (s QueueSet) QueueOf(key string) (_ queue.Prefix, ok bool) {
 	p, ok := QueueOf(key)
-	return p, ok && s.contains(p)
+	return p, ok && p.IsUnder(string(s))
 }
 
 // KeyPrefixes returns disjoint prefixes that cover the keys of the queues, and perhaps other queues too.
@@ -121,8 +117,6 @@ func (s QueueSet) list(ctx context.Context, c *client.Client) (map[queue.Prefix]
 	namePrefixes := []string{string(s)}
 	if len(s.KeyPrefixes()) > 1 { // the name of a companion has a tag even if its queue's name has none
 		namePrefixes = append(namePrefixes, "{"+string(s))
-	} else if name := queue.PrefixOf(string(s)).Name(); name != string(s) {
-		namePrefixes = append(namePrefixes, name)
 	}
 
 	found := make(map[queue.Prefix]bool)
