@@ -84,6 +84,7 @@ var flagCases = []flagCase{
 	{oneJob, "queue pop @", []string{"--visibility 1s", "--backoff 0", "--max-backoff 1s"}, []string{"queue pop @ --wait 3s"}},
 	{[]string{"queue push @ v --delay 1s"}, "queue pop @", []string{"--wait 10s"}, nil},
 	{oneJob, "queue pop @ --backoff 1m -- false", []string{"--max-attempts 1", "--backoff 0", "--max-backoff 1s"}, jobProbe},
+	{[]string{"queue push @ v", "queue push @ w", "queue pop @"}, "queue pop @", []string{"--max-in-flight 1"}, jobProbe},
 	{takenJob, "queue nack @ $2", []string{"--delay 1h", "--max-attempts 1", "--reason why"}, jobProbe},
 	{takenJob, "queue nack @ $2 --max-attempts 1", []string{"--reason why"}, jobProbe},
 	{takenJob, "queue renew @ $2", []string{"--visibility 1s"}, []string{"queue pop @ --wait 3s"}},
@@ -221,8 +222,8 @@ func (s *flagScene) run(ctx context.Context, command string) string {
 func TestEveryFlagIsListed(t *testing.T) {
 	root := program.Root()
 	covered := map[string]bool{"kvctl ls --internal": true} // it changes only the listing of the whole cluster: see folders.txtar
-	// A worker runs until it gets a signal: see TestQueueWork in test/e2e/process. It shares the last four flags with 'queue pop'.
-	for _, flag := range []string{"concurrency", "time-limit", "grace", "snooze", "dead", "visibility", "max-attempts", "backoff", "max-backoff"} {
+	// A worker runs until it gets a signal: see TestQueueWork in test/e2e/process. It shares the last five flags with 'queue pop'.
+	for _, flag := range strings.Fields("prefix concurrency time-limit grace snooze dead visibility max-attempts max-in-flight backoff max-backoff") {
 		covered["kvctl queue work --"+flag] = true
 	}
 	for _, c := range flagCases {

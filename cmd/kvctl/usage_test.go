@@ -153,6 +153,10 @@ queue work q
 queue work q cat
 queue work -- cat
 queue work q --concurrency 0 -- cat
+queue work q --prefix p -- cat
+queue work --prefix= -- cat
+queue work q --max-in-flight 0 -- cat
+queue work --prefix p --max-in-flight 1001 -- cat
 queue work q --time-limit -1s -- cat
 queue work q --backoff 2s --max-backoff 1s -- cat
 queue put q v

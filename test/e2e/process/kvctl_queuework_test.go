@@ -57,6 +57,25 @@ func TestQueueWork(t *testing.T) {
 		wantEqual(t, "variables", reaction.readLine(t), "job/1,exit status 65: gone")
 	})
 
+	// The first job of the queue at its limit never ends, so the worker can only continue with the other queue.
+	t.Run("prefix", func(t *testing.T) {
+		push(t, "hooks/{a}", "slow", "second")
+		push(t, "hooks", "outside")
+		const script = `echo "$KVD_QUEUE_NAME,$KVD_QUEUE_VALUE"; [ "$KVD_QUEUE_VALUE" = slow ] || exit 65; sleep 600`
+		worker := k.start(t, "queue", "work", "--prefix", "hooks/", "--concurrency", "3", "--max-in-flight", "1", "--visibility", "10m", "--grace", "0",
+			"--", "sh", "-c", script)
+		wantEqual(t, "output", worker.readLine(t), "hooks/{a},slow")
+		push(t, "hooks/b", "later")
+		wantEqual(t, "output", worker.readLine(t), "hooks/b,later")
+
+		reaction := k.start(t, "queue", "work", "--prefix", "hooks/", "--dead", "--", "sh", "-c", `echo "$KVD_QUEUE_NAME,$KVD_QUEUE_VALUE"`)
+		wantEqual(t, "output", reaction.readLine(t), "hooks/b,later")
+		wantEqual(t, "waiting jobs", list(t, "hooks/{a}", "waiting")+list(t, "hooks", "waiting"), "second 0 <nil>;outside 0 <nil>;")
+		wantEqual(t, "status of a pop at the limit", k.start(t, "queue", "pop", "hooks/{a}", "--max-in-flight", "1").awaitEnd(t).status, 4)
+		worker.signal(t, syscall.SIGTERM)
+		wantEqual(t, "status", worker.awaitEnd(t).status, 0)
+	})
+
 	// A put keeps its place, and its next run waits for a command that is slow to exit, although a handler is free.
 	t.Run("runs of a name", func(t *testing.T) {
 		k.runOK(t, "queue", "put", "index", "old", "--name", "page")

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/cmd/kvctl/internal/cli"
+	"github.com/kvd-io/kvd/proto/queue"
 )
 
 // This file has what 'queue work' and 'queue pop' share.
@@ -29,10 +30,12 @@ const shutdownSignalDelay = 50 * time.Millisecond
 
 type consumerFlags struct {
 	name        string
+	prefix      string // replaces the name; only 'queue work' has the flag
 	visibility  time.Duration
 	backoff     time.Duration
 	maxBackoff  time.Duration
 	maxAttempts int
+	maxInFlight int
 	command     []string
 }
 
@@ -41,6 +44,8 @@ func (f *consumerFlags) add(cmd *cobra.Command) {
 		"how long to hide the message from other consumers (the actual timeout can be up to 25% longer)")
 	cmd.Flags().IntVar(&f.maxAttempts, "max-attempts", 0,
 		"dead-letter the message after `N` failed deliveries (0 for no limit)")
+	cmd.Flags().IntVar(&f.maxInFlight, "max-in-flight", 0,
+		"take a message only while its queue has fewer than `N` in flight, with all consumers together (default: no limit)")
 	cli.DurationVar(cmd.Flags(), &f.backoff, "backoff", concurrency.DefaultBackoff,
 		"how long to delay the message if COMMAND fails, plus up to 50% of jitter; doubles with each attempt (0 requeues it immediately)")
 	cli.DurationVar(cmd.Flags(), &f.maxBackoff, "max-backoff", concurrency.DefaultMaxBackoff,
@@ -57,18 +62,27 @@ func (f *consumerFlags) check(cmd *cobra.Command, args []string) error {
 		f.maxBackoff = max(f.maxBackoff, f.backoff)
 	}
 
+	hasPrefix := cmd.Flags().Changed("prefix")
 	switch {
-	case len(args) != 1:
+	case hasPrefix && f.prefix == "":
+		return cli.Usagef("invalid --prefix: must not be empty")
+	case hasPrefix && len(args) > 0:
+		return cli.Usagef("specify either a name or --prefix, not both: use -- before the command")
+	case !hasPrefix && len(args) != 1:
 		return cli.Usagef("accepts one name, received %d: use -- before the command", len(args))
 	case f.maxAttempts < 0:
 		return cli.Usagef("invalid --max-attempts %d: must not be negative", f.maxAttempts)
+	case cmd.Flags().Changed("max-in-flight") && (f.maxInFlight < 1 || f.maxInFlight > concurrency.MaxInFlightLimit):
+		return cli.Usagef("invalid --max-in-flight %d: must be 1 to %d", f.maxInFlight, concurrency.MaxInFlightLimit)
 	case len(command) == 0 && (cmd.Flags().Changed("backoff") || cmd.Flags().Changed("max-backoff")):
 		return cli.Usagef("--backoff and --max-backoff require COMMAND: without one, use 'kvctl queue nack --delay'")
 	case f.backoff > f.maxBackoff:
 		return cli.Usagef("invalid --backoff %v: must not exceed --max-backoff (%v)", f.backoff, f.maxBackoff)
 	}
 
-	f.name = args[0]
+	if !hasPrefix {
+		f.name = args[0]
+	}
 	return checkVisibility(f.visibility)
 }
 
@@ -76,8 +90,20 @@ func (f *consumerFlags) options() []concurrency.QueueOption {
 	return []concurrency.QueueOption{
 		concurrency.Visibility(f.visibility),
 		concurrency.MaxAttempts(f.maxAttempts),
+		concurrency.MaxInFlight(f.maxInFlight),
 		concurrency.Backoff(f.backoff, f.maxBackoff),
 	}
+}
+
+// queueOf returns the name of the queue to which a message was pushed, also if it is a dead letter.
+func (f *consumerFlags) queueOf(m *concurrency.Message) string {
+	if f.prefix == "" {
+		return f.name
+	}
+	if parent, isCompanion := queue.PrefixOf(m.Queue).Parent(); isCompanion {
+		return parent.Name()
+	}
+	return m.Queue
 }
 
 // commandFor returns the subprocess that processes a message.
@@ -87,7 +113,7 @@ func (f *consumerFlags) commandFor(a *cli.App, m *concurrency.Message) cli.Subpr
 		"KVD_QUEUE_PUSH_ID="+m.PushID(),
 		"KVD_QUEUE_ATTEMPTS="+strconv.Itoa(m.Attempts),
 		"KVD_QUEUE_PRIORITY="+strconv.Itoa(m.Priority))
-	env = cli.AppendVariable(env, "KVD_QUEUE_NAME", f.name)
+	env = cli.AppendVariable(env, "KVD_QUEUE_NAME", f.queueOf(m))
 	env = cli.AppendVariable(env, "KVD_QUEUE_JOB", m.Name)
 	env = cli.AppendVariable(env, "KVD_QUEUE_REASON", m.Reason)
 

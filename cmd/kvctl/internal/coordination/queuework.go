@@ -37,10 +37,15 @@ type workFlags struct {
 	dead        bool
 }
 
+// jobSource is a queue or a set of queues.
+type jobSource interface {
+	Work(context.Context, func(context.Context, concurrency.Message) error, ...concurrency.WorkOption) error
+}
+
 func newQueueWork(a *cli.App) *cobra.Command {
 	var f workFlags
 	cmd := &cobra.Command{
-		Use:   "work NAME -- COMMAND ARGS...",
+		Use:   "work NAME|--prefix PREFIX -- COMMAND ARGS...",
 		Short: "Run a command for each job of a queue",
 		Long: "Run COMMAND for each job of a queue, until kvctl is interrupted. The job stays hidden while COMMAND runs, whose exit\n" +
 			"status decides what becomes of it:\n\n" +
@@ -48,13 +53,16 @@ func newQueueWork(a *cli.App) *cobra.Command {
 			"  75     it is postponed by --snooze, without using up an attempt\n" +
 			"  65     it becomes a dead letter\n" +
 			"  other  it is retried after --backoff; the status and the end of COMMAND's stderr are the reason\n\n" +
+			"With --prefix, kvctl serves all queues whose names begin with PREFIX, including later ones. They take turns, and KVD_QUEUE_NAME\n" +
+			"says which one a job is from. --concurrency applies to all together, and --max-in-flight to each.\n\n" +
 			commandInputHelp + "\n\n" +
 			"COMMAND has no terminal, and must leave the ack to kvctl. It and its descendants receive SIGTERM if it exceeds --time-limit,\n" +
 			"or if the job is canceled or cannot be renewed. SIGKILL follows after a twentieth of --visibility. Ctrl-Z suspends them\n" +
 			"with kvctl.\n\n" +
 			"After SIGTERM or SIGINT, kvctl takes no more jobs, and terminates the commands that do not finish within --grace. Their jobs,\n" +
 			"and those that fail meanwhile, do not use up an attempt. kvctl then exits with status 0. It outlasts outages.",
-		Example: "  kvctl queue work jobs -- ./resize.sh\n  kvctl queue work jobs --concurrency 8 --max-attempts 5 --time-limit 10m -- ./resize.sh",
+		Example: "  kvctl queue work jobs -- ./resize.sh\n  kvctl queue work jobs --concurrency 8 --max-attempts 5 --time-limit 10m -- ./resize.sh\n" +
+			"  kvctl queue work --prefix webhooks/ --concurrency 50 --max-in-flight 5 -- ./send.sh",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := f.check(cmd, args); err != nil {
 				return err
@@ -65,12 +73,16 @@ func newQueueWork(a *cli.App) *cobra.Command {
 				opts = append(opts, concurrency.DeadLetters())
 			}
 			return a.WithClientUntilDone(cmd, func(ctx context.Context, c *client.Client) error {
+				if f.prefix != "" {
+					return f.work(ctx, a, c, concurrency.NewQueueSet(c, f.prefix, opts...))
+				}
 				return f.work(ctx, a, c, concurrency.NewQueue(c, f.name, opts...))
 			})
 		},
 	}
 
 	f.add(cmd)
+	cmd.Flags().StringVar(&f.prefix, "prefix", "", "serve all queues whose names begin with `PREFIX`")
 	cmd.Flags().IntVar(&f.concurrency, "concurrency", 1, "run up to `N` commands at a time")
 	cli.DurationVar(cmd.Flags(), &f.timeLimit, "time-limit", 0, "how long COMMAND may run before its job fails (0 for no limit)")
 	cli.DurationVar(cmd.Flags(), &f.grace, "grace", concurrency.DefaultGrace, "how long running commands have to finish after a signal")
@@ -90,7 +102,7 @@ func (f *workFlags) check(cmd *cobra.Command, args []string) error {
 }
 
 // work returns nil after a signal, and otherwise the error that has stopped the worker.
-func (f *workFlags) work(ctx context.Context, a *cli.App, c *client.Client, q *concurrency.Queue) error {
+func (f *workFlags) work(ctx context.Context, a *cli.App, c *client.Client, source jobSource) error {
 	// By default, SIGQUIT would kill kvctl and leave the commands' processes running.
 	ctx, stopSignals := signal.NotifyContext(ctx, syscall.SIGQUIT)
 	defer stopSignals()
@@ -124,7 +136,7 @@ func (f *workFlags) work(ctx context.Context, a *cli.App, c *client.Client, q *c
 	report := func(m concurrency.Message, err error) {
 		text := err.Error()
 		if m.ID != "" {
-			text = fmt.Sprintf("queue %q: job %q failed in attempt %d: %s", q.Name(), cmp.Or(m.Name, m.PushID()), m.Attempts, text)
+			text = fmt.Sprintf("queue %q: job %q failed in attempt %d: %s", m.Queue, cmp.Or(m.Name, m.PushID()), m.Attempts, text)
 		}
 		reporting.Lock()
 		defer reporting.Unlock()
@@ -133,7 +145,7 @@ func (f *workFlags) work(ctx context.Context, a *cli.App, c *client.Client, q *c
 		}
 	}
 
-	err := q.Work(ctx, handle, concurrency.Concurrency(f.concurrency), concurrency.Grace(workGrace), concurrency.OnError(report))
+	err := source.Work(ctx, handle, concurrency.Concurrency(f.concurrency), concurrency.Grace(workGrace), concurrency.OnError(report))
 	cause := context.Cause(ctx)
 	if cli.IsErrorType[*cli.StartError](cause) || errors.Is(cause, syscall.EPIPE) || errors.Is(cause, client.ErrFenced) {
 		return cause
