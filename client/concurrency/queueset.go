@@ -2,6 +2,7 @@ package concurrency
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/kvd-io/kvd/client"
@@ -102,6 +103,9 @@ func (q *Queue) popFromSet(ctx context.Context, from Source, n int) ([]Message, 
 	}
 	if isIdempotent && resp.Repeated {
 		messages, err := q.renewRetried(graceCtx, taken.messages)
+		if isRejection(err) || errors.Is(err, client.ErrOverloaded) { // these would promise that the request has had no effect
+			err = fmt.Errorf("%w: another attempt has taken messages, but this one cannot renew them: %s", client.ErrOutcomeUnknown, err.Error())
+		}
 		return messages, resp, err
 	}
 

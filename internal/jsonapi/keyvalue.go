@@ -99,6 +99,14 @@ func PrintableName(key string) string {
 	return key
 }
 
+// ParsePrintableName is the inverse of PrintableName.
+func ParsePrintableName(text string) string {
+	if name, err := strconv.Unquote(text); err == nil && !utf8.ValidString(name) {
+		return name
+	}
+	return text
+}
+
 // PrintableNames calls PrintableName for each key.
 func PrintableNames(keys []string) []string {
 	texts := make([]string, len(keys))

@@ -33,6 +33,7 @@ type Delivery struct {
 	Name        string  `json:"name,omitempty"`
 	Reason      string  `json:"reason,omitempty"`
 	Alone       bool    `json:"alone,omitempty"`
+	Queue       string  `json:"queue,omitempty"` // only in SetDeliveries; quoted if it is not UTF-8
 }
 
 // NewDeliveries converts the messages of a pop.
@@ -59,6 +60,41 @@ type Settled struct {
 	Missing []string `json:"missing"`
 }
 
+// Source is a shard that has had a message in the queues under a prefix.
+type Source struct {
+	Source concurrency.Source `json:"source"`
+	// Shard lets a worker give the shards turns, and settle their jobs separately. One shard has many sources.
+	Shard uint32 `json:"shard"`
+}
+
+// SetDeliveries are the messages of a pop from the queues under a prefix.
+type SetDeliveries struct {
+	Deliveries
+	Source
+}
+
+// NewSetDeliveries converts the messages of a pop from a source.
+func NewSetDeliveries(messages []concurrency.Message, from Source, waited time.Duration, form ValueForm) SetDeliveries {
+	out := SetDeliveries{Deliveries: NewDeliveries(messages, waited, form), Source: from}
+	for i, m := range messages {
+		out.Messages[i].Queue = PrintableName(m.Queue)
+	}
+	return out
+}
+
+// SetSettled lists the outcomes of a settle across queues that were not applied. It has their indexes, because an ID is unique only in its queue.
+type SetSettled struct {
+	Missing  []int             `json:"missing"`
+	Rejected []RejectedOutcome `json:"rejected"`
+}
+
+// RejectedOutcome is an outcome whose queue is full or denied.
+type RejectedOutcome struct {
+	Index   int    `json:"index"`
+	Reason  string `json:"reason"`
+	Message string `json:"message"`
+}
+
 // Paused is the state that a pause or a resume has set.
 type Paused struct {
 	Paused bool `json:"paused"`
@@ -67,6 +103,7 @@ type Paused struct {
 // outcome is an element of the body of a settle request.
 type outcome struct {
 	ID          string             `json:"id"`
+	Queue       string             `json:"queue"`
 	Outcome     concurrency.Action `json:"outcome"`
 	Delay       *string            `json:"delay"`
 	Reason      string             `json:"reason"`
@@ -107,7 +144,7 @@ func ParseOutcomes(body []byte) ([]concurrency.Outcome, error) {
 }
 
 func (o *outcome) toClient() (out concurrency.Outcome, err error) {
-	out = concurrency.Outcome{ID: o.ID, Action: o.Outcome, Reason: o.Reason, MaxAttempts: o.MaxAttempts, Alone: o.Alone}
+	out = concurrency.Outcome{ID: o.ID, Queue: o.Queue, Action: o.Outcome, Reason: o.Reason, MaxAttempts: o.MaxAttempts, Alone: o.Alone}
 	if o.Delay != nil {
 		out.Delay, err = duration.Parse(*o.Delay)
 		if err != nil {

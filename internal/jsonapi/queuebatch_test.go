@@ -15,6 +15,7 @@ func encodeOutcomes(outcomes []concurrency.Outcome) []byte {
 	jobs := []map[string]any{}
 	for _, o := range outcomes {
 		job := map[string]any{"id": o.ID, "outcome": o.Action, "delay": o.Delay.String(), "reason": o.Reason, "max_attempts": o.MaxAttempts, "alone": o.Alone}
+		job["queue"] = o.Queue
 		if o.Visibility != 0 {
 			job["visibility"] = o.Visibility.String()
 		}
@@ -33,6 +34,7 @@ func TestParseOutcomes(t *testing.T) {
 			want[i] = concurrency.Outcome{
 				Alone:       rng.IntN(2) == 0,
 				ID:          fmt.Sprintf("%x-%x.1", rng.Uint64(), rng.Uint64()),
+				Queue:       fmt.Sprint("hooks/", rng.IntN(3)),
 				Action:      []concurrency.Action{"ack", "fail", "release", "renew"}[rng.IntN(4)],
 				Delay:       time.Duration(rng.IntN(1e6)) * time.Millisecond,
 				Reason:      string([]rune{'"', rng.Int32N(0xd800), '\\'}),

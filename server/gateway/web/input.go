@@ -35,6 +35,7 @@ func (r *route) hasHeader(name string) bool {
 	switch {
 	case r.method == http.MethodGet:
 		common = readHeaders
+	case r.path == queueSetsPath && r.subpath == setSettlePath: // it is safe to repeat, and no key could cover its several shards
 	case r.path != txnBatchPath: // each of its transactions has its own idempotency key
 		common = writeHeaders
 	}

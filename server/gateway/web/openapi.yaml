@@ -530,6 +530,7 @@ paths:
         - {$ref: "#/components/parameters/worker"}
         - {name: wait, in: query, schema: {type: string}, description: How long to wait for a message}
         - {$ref: "#/components/parameters/maxAttempts"}
+        - {$ref: "#/components/parameters/maxInFlight"}
         - {$ref: "#/components/parameters/visibility"}
         - {$ref: "#/components/parameters/idempotency-key"}
         - {$ref: "#/components/parameters/idempotency-retry"}
@@ -548,6 +549,7 @@ paths:
         - {name: dead, in: query, schema: {type: boolean}, description: "Receives dead letters, which move to the queue that the response names"}
         - {name: wait, in: query, schema: {type: string}, description: How long to wait for a message}
         - {$ref: "#/components/parameters/maxAttempts"}
+        - {$ref: "#/components/parameters/maxInFlight"}
         - {$ref: "#/components/parameters/visibility"}
         - {$ref: "#/components/parameters/idempotency-key"}
         - {$ref: "#/components/parameters/idempotency-retry"}
@@ -609,6 +611,51 @@ paths:
       description: Without `visibility`, the timeout restarts with its current length, or with 30 seconds if that is longer.
       parameters: [{$ref: "#/components/parameters/visibility"}, {$ref: "#/components/parameters/idempotency-key"}]
       responses: {"200": {description: The message ID, content: {application/json: {schema: {$ref: "#/components/schemas/MessageID"}}}}, default: {$ref: "#/components/responses/error"}}
+  /queue-sets/{prefix}/pop:
+    parameters: [{$ref: "#/components/parameters/queueSet"}, {$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: popFromQueues
+      summary: Receive messages from the queues under a prefix
+      description: Takes from the queues of one shard, which take turns. A 204 can precede the end of the wait, and does not show that all queues are empty.
+      parameters:
+        - {name: count, in: query, required: true, example: 100, schema: {type: integer, format: int64, minimum: 1, maximum: 1000}, description: "The most messages to return. The list may be shorter although the queues have more"}
+        - {name: source, in: query, schema: {type: integer, format: int64, minimum: 0}, description: "Takes from the shard of this source, and excludes wait. By default, each shard with a message is equally likely"}
+        - {$ref: "#/components/parameters/worker"}
+        - {$ref: "#/components/parameters/deadSet"}
+        - {name: wait, in: query, schema: {type: string}, description: How long to wait for a message}
+        - {$ref: "#/components/parameters/maxAttempts"}
+        - {$ref: "#/components/parameters/maxInFlight"}
+        - {$ref: "#/components/parameters/visibility"}
+        - {$ref: "#/components/parameters/idempotency-key"}
+      responses:
+        "200": {description: "The messages, with their IDs and queues", content: {application/json: {schema: {$ref: "#/components/schemas/SetDeliveries"}}}}
+        "204": {description: No message was taken}
+        default: {$ref: "#/components/responses/error"}
+  /queue-sets/{prefix}/source:
+    parameters: [{$ref: "#/components/parameters/queueSet"}, {$ref: "#/components/parameters/timeout"}]
+    get:
+      operationId: findSource
+      summary: Find a shard that has a message under a prefix
+      description: Each shard with a message is equally likely. Like a pop, the request shows that the queues have a worker.
+      parameters:
+        - {name: wait, in: query, schema: {type: string}, description: How long to wait for a message}
+        - {$ref: "#/components/parameters/maxInFlight"}
+        - {$ref: "#/components/parameters/deadSet"}
+      responses:
+        "200": {description: The source for a pop, content: {application/json: {schema: {$ref: "#/components/schemas/Source"}}}}
+        "204": {description: No message is available}
+        default: {$ref: "#/components/responses/error"}
+  /queue-sets/{prefix}/settle:
+    parameters: [{$ref: "#/components/parameters/queueSet"}, {$ref: "#/components/parameters/timeout"}]
+    post:
+      operationId: settleInQueues
+      summary: Acknowledge, fail, release and renew messages of many queues
+      description: Each outcome names its queue. After an error, some may have been applied. The request is safe to repeat, and takes no Idempotency-Key.
+      requestBody: {required: true, content: {application/json: {schema: {$ref: "#/components/schemas/Outcomes"}, example: {jobs: []}}}}
+      parameters: [{$ref: "#/components/parameters/worker"}, {$ref: "#/components/parameters/deadSet"}]
+      responses:
+        "200": {description: The outcomes that were not applied, content: {application/json: {schema: {$ref: "#/components/schemas/SetSettled"}}}}
+        default: {$ref: "#/components/responses/error"}
   /cluster:
     parameters: [{$ref: "#/components/parameters/timeout"}]
     get:
@@ -672,6 +719,9 @@ components:
     running: {name: running, in: query, schema: {type: boolean}, description: "Also cancels a job that a consumer has, which aborts its handler"}
     delay: {name: delay, in: query, schema: {type: string}, description: How long to hide the message before it joins the end of the queue}
     maxAttempts: {name: max_attempts, in: query, schema: {type: integer, format: int64, minimum: 0}, description: Dead-letters a message that has already been delivered this many times}
+    maxInFlight: {name: max_in_flight, in: query, schema: {type: integer, format: int64, minimum: 1, maximum: 1000}, description: "A queue seems empty while it has this many messages in flight, with all consumers together"}
+    queueSet: {name: prefix, in: path, required: true, schema: {type: string}, description: "Begins the names of the queues, with slashes encoded as %2F", example: jobs%2F}
+    deadSet: {name: dead, in: query, schema: {type: boolean}, description: Selects the dead letters of the queues instead of their messages}
     visibility: {name: visibility, in: query, schema: {type: string}, description: How long the message stays hidden from other consumers, example: 30s}
     worker: {name: worker, in: query, schema: {type: string}, description: Identifies the consumer in the list of taken messages, example: "web-1:4711"}
     prefix: {name: prefix, in: query, schema: {type: string}, description: Selects the keys with this prefix, example: vis}
@@ -1105,6 +1155,7 @@ components:
         name: {type: string, description: The name of the job}
         reason: {type: string, description: Why its last attempt has failed}
         alone: {type: boolean, description: "The job may have crashed its consumer, so a consumer that has other jobs should release it"}
+        queue: {type: string, description: "Only from a pop under a prefix: the queue in which to settle it. A name that is not UTF-8 is quoted"}
     Deliveries:
       type: object
       required: [messages, waited_ms]
@@ -1112,11 +1163,41 @@ components:
         messages: {type: array, items: {$ref: "#/components/schemas/Delivery"}}
         waited_ms: {type: integer, format: int64, description: The visibility timeouts began at least this long after the first attempt of the request was sent}
         queue: {type: string, description: "With `dead`: the queue in which to settle the messages"}
+    Source:
+      type: object
+      required: [source, shard]
+      properties:
+        source: {type: integer, format: int64, description: Stands for the shard in a pop. It is valid on any node and does not expire}
+        shard: {type: integer, format: int64, description: The shard that it stands for at present}
+    SetDeliveries:
+      type: object
+      required: [messages, waited_ms, source, shard]
+      properties:
+        messages: {type: array, items: {$ref: "#/components/schemas/Delivery"}}
+        waited_ms: {type: integer, format: int64, description: The visibility timeouts began at least this long after the first attempt of the request was sent}
+        source: {type: integer, format: int64, description: For another pop from the same shard}
+        shard: {type: integer, format: int64, description: The shard that has the messages}
+    SetSettled:
+      type: object
+      required: [missing, rejected]
+      properties:
+        missing: {type: array, items: {type: integer, format: int64}, description: "The indexes of the outcomes whose deliveries were not in flight any more, from 0"}
+        rejected:
+          type: array
+          description: The outcomes whose queue is full or denied. Their messages stay in flight
+          items:
+            type: object
+            required: [index, reason, message]
+            properties:
+              index: {type: integer, format: int64}
+              reason: {type: string, description: "One of over_quota, lease_limit and denied"}
+              message: {type: string}
     Outcome:
       type: object
       required: [id, outcome]
       properties:
         id: {type: string}
+        queue: {type: string, description: "Only under a prefix, and required there: the queue that the pop has named"}
         outcome: {type: string, enum: [ack, fail, release, renew]}
         delay: {type: string, description: "For fail and release: how long to hide the message before it joins the end of the queue"}
         reason: {type: string, description: "For fail: why. The first 1,024 bytes are kept"}

@@ -54,34 +54,50 @@ func withQueue(subpath string, handler queueHandler) func(context.Context, *call
 			return badRequest("missing queue name: use /v1/queues/NAME")
 		}
 
-		visibility, err := c.durationParam("visibility")
+		opts, err := c.queueOptions()
 		if err != nil {
 			return err
-		}
-		if c.hasParam("visibility") && visibility < concurrency.MinVisibility {
-			return badRequest("visibility is %v: must be at least %v", visibility, concurrency.MinVisibility)
-		}
-		maxAttempts, err := c.uintParam("max_attempts", math.MaxInt32)
-		if err != nil {
-			return err
-		}
-
-		dead, err := c.boolParam("dead")
-		if err != nil {
-			return err
-		}
-
-		opts := []concurrency.QueueOption{
-			concurrency.Unbatched(), concurrency.MaxAttempts(int(maxAttempts)), concurrency.Worker(c.textParam("worker")), c.queueClock(),
-		}
-		if dead {
-			opts = append(opts, concurrency.DeadLetters())
-		}
-		if visibility != 0 {
-			opts = append(opts, concurrency.Visibility(visibility))
 		}
 		return handler(ctx, c, concurrency.NewQueue(c.client, name, opts...), id)
 	}
+}
+
+// queueOptions returns the options that the parameters set for a queue, or for each queue of a set.
+func (c *call) queueOptions() ([]concurrency.QueueOption, error) {
+	visibility, err := c.durationParam("visibility")
+	if err != nil {
+		return nil, err
+	}
+	if c.hasParam("visibility") && visibility < concurrency.MinVisibility {
+		return nil, badRequest("visibility is %v: must be at least %v", visibility, concurrency.MinVisibility)
+	}
+	maxAttempts, err := c.uintParam("max_attempts", math.MaxInt32)
+	if err != nil {
+		return nil, err
+	}
+	maxInFlight, err := c.positiveParam("max_in_flight", concurrency.MaxInFlightLimit)
+	if err != nil {
+		return nil, err
+	}
+	dead, err := c.boolParam("dead")
+	if err != nil {
+		return nil, err
+	}
+
+	opts := []concurrency.QueueOption{
+		concurrency.Unbatched(),
+		concurrency.MaxAttempts(int(maxAttempts)),
+		concurrency.MaxInFlight(maxInFlight),
+		concurrency.Worker(c.textParam("worker")),
+		c.queueClock(),
+	}
+	if dead {
+		opts = append(opts, concurrency.DeadLetters())
+	}
+	if visibility != 0 {
+		opts = append(opts, concurrency.Visibility(visibility))
+	}
+	return opts, nil
 }
 
 var errUnknownQueuePath = &apiError{
@@ -195,17 +211,15 @@ func popMessages(ctx context.Context, c *call, q *concurrency.Queue, _ string) e
 	if err != nil {
 		return err
 	}
-	count, err := c.uintParam("count", jsonapi.MaxJobsPerRequest)
-	if c.hasParam("count") && (count == 0 || err != nil) {
-		return badRequest("count is %.64q: must be an integer from 1 to %d", c.textParam("count"), jsonapi.MaxJobsPerRequest)
+	count, err := c.positiveParam("count", jsonapi.MaxJobsPerRequest)
+	if err != nil {
+		return err
 	}
 
-	p := popper{call: c, queue: q, count: max(int(count), 1), arrived: time.Now()}
+	p := popper{call: c, queue: q, count: max(count, 1), arrived: time.Now()}
 	messages, err := p.popOnce(ctx, wait)
 	if errors.Is(err, concurrency.ErrQueueEmpty) || errors.Is(err, concurrency.ErrNotTaken) {
-		c.statusSent = true
-		c.offerNextKey()
-		c.WriteHeader(http.StatusNoContent)
+		c.respondEmpty()
 		return nil
 	}
 	if err != nil {
@@ -213,44 +227,54 @@ func popMessages(ctx context.Context, c *call, q *concurrency.Queue, _ string) e
 	}
 
 	if err := c.request.Context().Err(); err != nil {
-		c.abandonPop(ctx, q, messages)
+		c.abandonPop(ctx, messages, func(ctx context.Context, releases []concurrency.Outcome) { _, _ = q.Settle(ctx, releases...) })
 		return err
 	}
 	p.respondWithMessages(messages)
 	return nil
 }
 
-// respondWithMessages cannot fail, because the memory of the messages was granted before they were taken.
 func (p *popper) respondWithMessages(messages []concurrency.Message) {
-	var body []byte
-	if p.hasParam("count") {
-		deliveries := jsonapi.NewDeliveries(messages, p.waited, p.messageForm())
-		if dead, _ := p.boolParam("dead"); dead { // withQueue has checked it
-			deliveries.Queue = p.queue.Name()
-		}
-		body = encodeJSON(deliveries)
-	} else {
-		body = encodeJSON(jsonapi.NewMessage(&messages[0], p.messageForm()))
+	if !p.hasParam("count") {
+		p.respondGranted(jsonapi.NewMessage(&messages[0], p.messageForm()))
+		return
 	}
-	p.Response.Force(p.memoryOf(body))
-	p.sendCharged(http.StatusOK, body)
+	deliveries := jsonapi.NewDeliveries(messages, p.waited, p.messageForm())
+	if dead, _ := p.boolParam("dead"); dead { // withQueue has checked it
+		deliveries.Queue = p.queue.Name()
+	}
+	p.respondGranted(deliveries)
+}
+
+// respondGranted sends the result of a pop. It cannot fail, because the memory of the messages was granted before they were taken.
+func (c *call) respondGranted(v any) {
+	body := encodeJSON(v)
+	c.Response.Force(c.memoryOf(body))
+	c.sendCharged(http.StatusOK, body)
+}
+
+// respondEmpty reports that no message is available.
+func (c *call) respondEmpty() {
+	c.statusSent = true
+	c.offerNextKey()
+	c.WriteHeader(http.StatusNoContent)
 }
 
 // abandonPop releases the messages of a pop whose caller has gone, so that they do not lose an attempt. With an idempotency key, a retry
-// gets them instead.
-func (c *call) abandonPop(ctx context.Context, q *concurrency.Queue, messages []concurrency.Message) {
+// gets them instead. If settle fails, they return after their visibility timeout.
+func (c *call) abandonPop(ctx context.Context, messages []concurrency.Message, settle func(context.Context, []concurrency.Outcome)) {
 	if c.idempotent != nil {
 		return
 	}
 	releases := make([]concurrency.Outcome, len(messages))
 	for i, m := range messages {
-		releases[i] = concurrency.Outcome{ID: m.ID, Action: concurrency.ActionRelease, Alone: m.Alone}
+		releases[i] = concurrency.Outcome{ID: m.ID, Queue: m.Queue, Action: concurrency.ActionRelease, Alone: m.Alone}
 	}
 
 	c.Response.Release() // the messages are read again
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), defaultTimeout)
 	defer cancel()
-	_, _ = q.Settle(ctx, releases...) // otherwise they return after their visibility timeout
+	settle(ctx, releases)
 }
 
 func pauseQueue(ctx context.Context, c *call, q *concurrency.Queue, _ string) error {

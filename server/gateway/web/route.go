@@ -14,7 +14,7 @@ type route struct {
 	method       string
 	path         string
 	hasName      bool   // a name follows the path, or is in ?key=
-	subpath      string // follows the name of a queue; the segment {id} matches any
+	subpath      string // follows the name of a queue, or the prefix of a set; the segment {id} matches any
 	params       []string
 	headers      []string // of checkedHeaders, other than those of all reads or all writes
 	accessesData bool     // reads or changes what clients have stored
@@ -57,7 +57,7 @@ func (r *route) mayWait() bool { return r.isLongLived || slices.Contains(r.param
 // isTimed reports whether the route counts toward the latency metric: it neither scans nor waits. Several POST requests for
 // queues do either, so none counts. The transactions of a batch count individually.
 func (r *route) isTimed() bool {
-	if r.method == http.MethodPost && (r.path == queuesPath || r.path == txnBatchPath) {
+	if r.method == http.MethodPost && (r.path == queuesPath || r.path == queueSetsPath || r.path == txnBatchPath) {
 		return false
 	}
 	isPointRequest := r.hasName || r.method == http.MethodPost
@@ -81,7 +81,7 @@ func findRoute(method, path string, hasKey bool) (*route, string, error) {
 		named = slices.ContainsFunc(routes, func(r route) bool { return r.path == head && r.hasName })
 	}
 	subpath := ""
-	if head == queuesPath {
+	if head == queuesPath || head == queueSetsPath {
 		_, subpath, _ = strings.Cut(rest, "/")
 	}
 
@@ -104,6 +104,9 @@ func findRoute(method, path string, hasKey bool) (*route, string, error) {
 		}
 	}
 
+	if slices.Contains(methods, method) && head == queueSetsPath {
+		return nil, "", errUnknownSetPath
+	}
 	if slices.Contains(methods, method) {
 		return nil, "", errUnknownQueuePath
 	}

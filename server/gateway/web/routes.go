@@ -221,8 +221,8 @@ var routes = []route{
 	queueRoute(http.MethodGet, "job", showJob, jobParam),
 	queueRoute(http.MethodPut, "job", putJob, jobParam, "priority", "delay", "at", "fence").withBody(client.MaxValueSize),
 	queueRoute(http.MethodPost, "", pushMessage, "priority", "delay", "at", jobParam, "replace", "fence").withBody(client.MaxValueSize),
-	queueRoute(http.MethodPost, "pop", popMessages, "wait", "visibility", "max_attempts", "worker"),
-	queueRoute(http.MethodPost, "batch/pop", popBatch, "count", "wait", "visibility", "max_attempts", "worker", "dead"),
+	queueRoute(http.MethodPost, "pop", popMessages, "wait", "visibility", "max_attempts", "max_in_flight", "worker"),
+	queueRoute(http.MethodPost, "batch/pop", popBatch, "count", "wait", "visibility", "max_attempts", "max_in_flight", "worker", "dead"),
 	queueRoute(http.MethodPost, "pause", pauseQueue, "fence"),
 	queueRoute(http.MethodPost, "resume", resumeQueue, "fence"),
 	queueRoute(http.MethodPost, "settle", settleMessages, "worker").withBody(maxSettleBody),
@@ -237,6 +237,10 @@ var routes = []route{
 	queueRoute(http.MethodPost, "dead/{id}/retry", retryDeadLetter, "fence"),
 	queueRoute(http.MethodDelete, "{id}", ackMessage),
 	queueRoute(http.MethodDelete, "dead/{id}", dropDeadLetter, "fence"),
+
+	setRoute(http.MethodGet, "source", findSource, "wait", "max_in_flight", "dead"),
+	setRoute(http.MethodPost, "pop", popFromSet, "count", "source", "wait", "visibility", "max_attempts", "max_in_flight", "worker", "dead"),
+	setRoute(http.MethodPost, setSettlePath, settleInSet, "worker", "dead").withBody(maxSettleBody),
 
 	{method: http.MethodGet, path: "cluster", serve: showCluster},
 	{method: http.MethodGet, path: "plan", serve: showPlan},

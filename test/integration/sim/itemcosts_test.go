@@ -178,7 +178,8 @@ func (l *itemLab) send(port, line string) (response string, _ error) {
 	if err != nil {
 		return "", err
 	}
-	if port == HTTPPort && method != http.MethodGet && path != "txn-batch" {
+	isSetSettle := strings.HasPrefix(path, "queue-sets/") && strings.HasSuffix(path, "/settle")
+	if port == HTTPPort && method != http.MethodGet && path != "txn-batch" && !isSetSettle {
 		req.Header.Set("Idempotency-Key", l.newKey())
 	}
 	resp, err := l.http.Do(req)

@@ -2,13 +2,16 @@ package sim
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"strings"
 	"sync/atomic"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 	"github.com/kvd-io/kvd/proto/queue"
 )
 
@@ -385,4 +388,33 @@ func (q itemQueue) measureLists() {
 	q.row("HTTP listQueues", q.request(HTTPPort, "GET queues?limit=1000"))
 	q.row("HTTP listQueues, sorted", q.request(HTTPPort, "GET queues?limit=1000&sort=-waiting"))
 	q.batched(queue.MaxBatch, "Go QueueSet.Work", q.handleAll(concurrency.NewQueueSet(c, "item").Work))
+	q.measureSet()
+}
+
+// measureSet uses a tag, because a pop takes from one shard.
+func (q itemQueue) measureSet() {
+	const set = "queue-sets/%7Bset%7D%2F/"
+	q.must(q.request(HTTPPort, `POST txn {"then":`+jsonItems(`{"push":{"queue":%q,"text":""}}`, q.names("{set}/%s"))+"}")())
+	q.summary("HTTP findSource", q.all(func() error { return errorOf(q.send(HTTPPort, "GET "+set+"source")) }))
+
+	var outcomes []string
+	pop := func() (int, error) {
+		response, err := q.send(HTTPPort, fmt.Sprint("POST ", set, "pop?visibility=1h&count=", min(q.n, queue.MaxBatch)))
+		if err != nil {
+			return 0, err
+		}
+		var got jsonapi.SetDeliveries
+		err = json.Unmarshal([]byte(response), &got)
+		for _, m := range got.Messages {
+			outcomes = append(outcomes, fmt.Sprintf(`{"queue":%q,"id":%q,"outcome":"ack"}`, m.Queue, m.ID))
+		}
+		return len(got.Messages), err
+	}
+	q.row("HTTP popFromQueues", pop)
+	for len(outcomes) < q.n {
+		if _, err := pop(); err != nil {
+			q.t.Fatal(err)
+		}
+	}
+	q.row("HTTP settleInQueues", q.request(HTTPPort, "POST "+set+`settle {"jobs":[`+strings.Join(outcomes, ",")+"]}"))
 }

@@ -10,7 +10,7 @@ import (
 // unfencedOperations manage leases, locks, latches and deliveries, which do not depend on a lock that the caller holds. A batch has
 // the fences of each transaction in its body, and findConflict only reads.
 const unfencedOperations = "executeTxnBatch findConflict issueIdempotencyKey acquireLatch releaseLatch grantLease renewLease revokeLease " +
-	"acquireLock releaseLock popMessage popMessages settleMessages ackMessage nackMessage releaseMessage renewMessage"
+	"acquireLock releaseLock popMessage popMessages settleMessages ackMessage nackMessage releaseMessage renewMessage popFromQueues settleInQueues"
 
 // TestEveryWriteTakesFences: every other operation that is not a read succeeds with the holder's token, and fails with a stale one.
 func TestEveryWriteTakesFences(t *testing.T) {

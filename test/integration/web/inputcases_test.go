@@ -16,6 +16,7 @@ var hints = map[string][]string{
 var testedSeparately = []string{
 	"getSamples node", "acquireLatch body", "executeTxn latch", "grantLease lock", "getLock holder", "popMessage max_attempts",
 	"listTakenMessages limit", "listTakenMessages token", "popMessage worker", "popMessages worker", "popMessages max_attempts", "settleMessages worker",
+	"popFromQueues worker", "popFromQueues max_attempts", "settleInQueues worker", "settleInQueues dead",
 }
 
 // inputCases has a valid request for each operation, in the form that fixture.observe takes, and a change for each input. A change
@@ -113,13 +114,30 @@ var inputCases = map[string]struct {
 	"retryDeadLetters": {`queues/q/dead/retry?||{"all":true}`, deadSetChanges("retry")},
 	"dropDeadLetters":  {`queues/q/dead/drop?||{"all":true}`, deadSetChanges("drop")},
 	"popMessage": {"queues/q/pop?", map[string]string{
-		"wait": "queues/none/pop -> queues/none/pop?wait=1s", "visibility": "visibility=8h",
+		"wait": "queues/none/pop -> queues/none/pop?wait=1s", "visibility": "visibility=8h", "max_in_flight": "max_in_flight=2",
 	}},
 	"popMessages": {"queues/q/batch/pop?count=1", map[string]string{
-		"wait":       "queues/none/batch/pop?count=1 -> queues/none/batch/pop?count=1&wait=1s",
-		"visibility": "visibility=8h",
-		"count":      "queues/q/batch/pop?count=1 -> queues/q/batch/pop?count=2",
-		"dead":       "dead=true",
+		"wait":          "queues/none/batch/pop?count=1 -> queues/none/batch/pop?count=1&wait=1s",
+		"visibility":    "visibility=8h",
+		"count":         "queues/q/batch/pop?count=1 -> queues/q/batch/pop?count=2",
+		"dead":          "dead=true",
+		"max_in_flight": "max_in_flight=2",
+	}},
+	"findSource": {"queue-sets/q/source?", map[string]string{
+		"wait":          "queue-sets/none/source -> queue-sets/none/source?wait=1s",
+		"max_in_flight": "max_in_flight=2",
+		"dead":          "queue-sets/r/source -> queue-sets/r/source?dead=true",
+	}},
+	"popFromQueues": {"queue-sets/q/pop?count=1", map[string]string{
+		"wait":          "queue-sets/none/pop?count=1 -> queue-sets/none/pop?count=1&wait=1s",
+		"visibility":    "visibility=8h",
+		"count":         "queue-sets/q/pop?count=1 -> queue-sets/q/pop?count=2",
+		"source":        "source=0",
+		"dead":          "dead=true",
+		"max_in_flight": "max_in_flight=2",
+	}},
+	"settleInQueues": {`queue-sets/q/settle?||{"jobs":[]}`, map[string]string{
+		"body": `queue-sets/q/settle||{"jobs":[]} -> queue-sets/q/settle||{"jobs":[{"queue":"q","id":"$TAKEN","outcome":"ack"}]}`,
 	}},
 	"pauseQueue":  {base: "queues/q/pause?"},
 	"resumeQueue": {base: "queues/q/resume?"},

@@ -17,7 +17,7 @@ var mayBeEmpty = []string{"prefix", "start", "end", "contains", "token", "owner"
 var mustNotBeEmpty = []string{"deleteKeys prefix", "deleteKeys start", "deleteKeys end", "releaseLock token"}
 
 // readFlags lists the boolean parameters of reads, which are true if they have no value.
-var readFlags = []string{"stale", "reverse", "keys_only", "count_only", "folders", "internal", "initial", "prev"}
+var readFlags = []string{"stale", "reverse", "keys_only", "count_only", "folders", "internal", "initial", "prev", "dead"}
 
 // freeText lists the parameters that accept any text.
 var freeText = []string{"prefix", "start", "end", "contains", "owner", "worker", "key", "job", "lock", "node"}

@@ -307,6 +307,10 @@ POST /queues/{name}/dead/drop
 POST /queues/{name}
 POST /queues/{name}/batch/pop count=2 worker
 POST /queues/{name}/settle worker
+POST /queues/{name}
+GET /queue-sets/{prefix}/source
+POST /queue-sets/{prefix}/pop count=2 worker
+POST /queue-sets/{prefix}/settle worker
 POST /queues/{name}/pause
 POST /queues/{name}/resume
 POST /queues/{name}/purge
