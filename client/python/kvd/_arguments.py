@@ -24,6 +24,7 @@ _DURATION_PART = f"({_NUMBER})({'|'.join(_UNITS)})"
 
 _MIN_UNIX_TIME = 10**9  # in 2001; as an age, it would be over 30 years
 _MIN_REVISION = 10**14
+_MAX_IN_FLIGHT_LIMIT = 1000
 _DURATION_PARAMS = ("ttl", "ensure_ttl", "delay", "visibility", "expected", "timeout")
 _INTEGER_PARAMS = ("add", "min", "max", "revision", "limit", "priority", "max_attempts")
 # In a transaction, None omits these, as it does for the options of the same names.
@@ -150,6 +151,13 @@ def _nonempty(name: str, text: str) -> str:
 
 def _job_name(name: str) -> str:
     return _nonempty("the name of a job", name)
+
+
+def _max_in_flight(limit: int | None) -> int | None:
+    number = _optional("max_in_flight", limit, _integer)
+    if number is not None and not 1 <= number <= _MAX_IN_FLIGHT_LIMIT:
+        raise ValueError(f"max_in_flight is {number}: must be 1 to {_MAX_IN_FLIGHT_LIMIT}, or None for no limit")
+    return number
 
 
 def _process_name() -> str:

@@ -96,9 +96,9 @@ class AsyncHeldLock(_Held):
 class Job(Message):
     """A message that work keeps hidden while its handler runs."""
 
+    queue: str = field(default="", compare=False)  # that has delivered it; for a dead letter, the companion
     _claim: _Claim = field(default_factory=_Claim, compare=False, repr=False)
-    # The queue that was passed to work, and the one that has delivered the job. They differ for a dead letter.
-    _queues: tuple[str, str] = field(default=("", ""), compare=False, repr=False)
+    _worked_on: str = field(default="", compare=False, repr=False)  # the name or prefix that was passed to work
 
     @property
     def lost(self) -> bool:
@@ -118,7 +118,7 @@ def _queue_of(queue: str, message: Message) -> str:
     """Returns the queue in which a delivery is settled."""
     if not isinstance(message, Message):
         raise TypeError(f"message must be a Message from pop or a Job, not {type(message).__name__}")
-    return message._queues[1] if isinstance(message, Job) and queue == message._queues[0] else queue
+    return message.queue if isinstance(message, Job) and queue == message._worked_on else queue
 
 
 def _require_not_lost(message: Message) -> None:

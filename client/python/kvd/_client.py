@@ -9,6 +9,7 @@ from typing import Any, AsyncContextManager, Concatenate, ContextManager, ParamS
 
 from ._aiohttp import _AsyncRuntime
 from ._arguments import Duration
+from ._batches import _Selection
 from ._blocking import _BlockingRuntime
 from ._callbacks import _to_completion, _to_handler
 from ._claims import AsyncHeldLock, HeldLock, Job
@@ -81,13 +82,15 @@ class AsyncClient(_AllCalls):
         self, queue: str, handler: Callable[[Job], Awaitable[object]], *, stop: _Event | None = None,
         concurrency: int = 1, visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1,
         max_backoff: Duration | None = None, timeout: Duration | None = None, grace: Duration = 20, dead: bool = False,
+        as_prefix: bool = False, max_in_flight: int | None = None,
     ) -> None:
         """See Client.work."""
         transport = self._transport.with_options(cancel=stop)
         call = _to_handler(handler, is_async=True)
         retries = _RetryPolicy(max_attempts, backoff, max_backoff)
         runner = _TaskRunner(transport.runtime)
-        worker = _Worker(transport, runner, queue, call, concurrency, visibility, retries, timeout, grace, dead)
+        selection = _Selection(queue, as_prefix, dead, max_in_flight)
+        worker = _Worker(transport, runner, selection, call, concurrency, visibility, retries, timeout, grace)
         await runner.supervise(worker)
 
 
@@ -190,6 +193,7 @@ class Client:
         self, queue: str, handler: Callable[[Job], object], *, stop: _Event | None = None,
         concurrency: int = 1, visibility: Duration = 30, max_attempts: int | None = None, backoff: Duration = 1,
         max_backoff: Duration | None = None, timeout: Duration | None = None, grace: Duration = 20, dead: bool = False,
+        as_prefix: bool = False, max_in_flight: int | None = None,
     ) -> None:
         """Calls the handler for each message, up to concurrency at a time, and keeps the messages hidden meanwhile.
 
@@ -198,12 +202,16 @@ class Client:
         timeout, the message returns after a backoff that doubles with each attempt, or becomes a dead letter after
         max_attempts. Once stop is set, the handlers have the grace to finish, and work returns. A handler that gives
         up early must raise or return an exception. With dead, it works on the queue's dead letters instead.
+
+        With as_prefix, it serves all queues whose names begin with queue. They take turns, and Job.queue says which one
+        a job is from. With max_in_flight, it takes a job only while its queue has fewer in flight, with all workers.
         """
         transport = self._calls._transport.with_options(cancel=stop)
         call = _to_handler(handler, is_async=False)
         retries = _RetryPolicy(max_attempts, backoff, max_backoff)
         runner = _ThreadRunner(uses_caller=concurrency == 1)
-        worker = _Worker(transport, runner, queue, call, concurrency, visibility, retries, timeout, grace, dead)
+        selection = _Selection(queue, as_prefix, dead, max_in_flight)
+        worker = _Worker(transport, runner, selection, call, concurrency, visibility, retries, timeout, grace)
         runner.supervise(worker)
 
     close = _method(_AllCalls.close)

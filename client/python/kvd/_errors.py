@@ -76,6 +76,14 @@ def _canceled() -> Error:
     return Error("canceled", "the call was canceled")
 
 
+def _explain_old_node(error: Error) -> None:
+    """Raises a clearer error if a node of 1.5 has rejected a prefix or a limit. Only its message shows that."""
+    if error.reason == "not_found" and "unknown endpoint /v1/queue-sets/" in error._message:
+        raise Error("unsupported", "the node cannot serve the queues under a prefix: upgrade the cluster") from error
+    if error.reason == "invalid" and 'no parameter "max_in_flight"' in error._message:
+        raise Error("unsupported", "the node cannot limit the jobs in flight: upgrade the cluster") from error
+
+
 def _connection_error(address: str, cause: Exception, connected: bool) -> Error:
     # With TLS 1.3, the client learns only after its request that the node has rejected the handshake.
     rejected = isinstance(cause, ssl.SSLError) and re.search("ALERT_.*(CERTIFICATE|UNKNOWN_CA)", str(cause))

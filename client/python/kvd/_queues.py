@@ -6,9 +6,9 @@ from datetime import datetime
 from typing import Literal, cast
 
 from ._arguments import _OMITTED, Duration, Json, Value, _bytes, _delivery, _flag, _guard, _integer, _items
-from ._arguments import _job_name, _path, _process_name, _text
+from ._arguments import _job_name, _max_in_flight, _path, _process_name, _text
 from ._claims import _mark_settled, _queue_of, _require_not_lost
-from ._errors import Error
+from ._errors import Error, _explain_old_node
 from ._keys import _Calls
 from ._outcomes import _cut_reason
 from ._request import _Request
@@ -73,20 +73,30 @@ class _QueueCalls(_Calls):
         return cast(JobState, result["state"])
 
     async def pop(
-        self, queue: str, wait: Duration = 0, *, visibility: Duration | None = None, max_attempts: int | None = None
+        self, queue: str, wait: Duration = 0, *,
+        visibility: Duration | None = None, max_attempts: int | None = None, max_in_flight: int | None = None,
     ) -> Message | None:
-        """Returns None if the wait ends first. The message returns after visibility (30 s) unless it is renewed."""
+        """Returns None if the wait ends first. The message returns after visibility (30 s) unless it is renewed.
+
+        A queue seems empty while it has max_in_flight messages in flight, with all consumers together.
+        """
         path = _path("queues", queue, "pop")
+        limit = _max_in_flight(max_in_flight)
 
         def take(wait: float) -> _Request:
             return _Request(
-                "POST", path, wait=wait, visibility=visibility, max_attempts=max_attempts, worker=_process_name()
+                "POST", path, wait=wait, visibility=visibility, max_attempts=max_attempts, max_in_flight=limit,
+                worker=_process_name(),
             )
 
         def give_back(message: Json) -> _Request:
             return _Request("POST", _path("queues", queue, message["id"], "release"))
 
-        found = await self._transport.reporting(f"queue {queue!r}").wait_for(wait, take, undo=give_back)
+        try:
+            found = await self._transport.reporting(f"queue {queue!r}").wait_for(wait, take, undo=give_back)
+        except Error as error:
+            _explain_old_node(error)
+            raise
         return _message(found) if found else None
 
     async def ack(self, queue: str, message: Message) -> None:

@@ -29,6 +29,7 @@ class _Request:
         self.fences: list[str] = []  # of the scopes around a write
         self.key: _Key | None = None
         self.was_sent = False  # an attempt of this write may have been applied
+        self.attempts = 0
         self.status = 0  # of the latest response
         self.cluster: str | None = None  # from the latest response
         self.next_key: str | None = None  # from the latest response

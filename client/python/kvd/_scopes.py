@@ -17,6 +17,7 @@ from ._request import _Request
 _UNFENCED_ROUTES = re.compile(
     r"\w+ (leases|locks|latches|idempotency-keys)(/.*)?"
     r"|POST queues/[^/]+/(pop|batch/pop|settle|[^/]+/(nack|release|renew))"
+    r"|POST queue-sets/[^/]+/(pop|settle)"
     r"|DELETE queues/[^/]+/[^/]+"  # an ack
 )
 _READ_OPS = {"get", "range", "job_state"}

@@ -237,6 +237,7 @@ class _Transport:
                 await self.send(undo(result))
 
     async def attempt(self, node: int, request: _Request) -> Json:
+        request.attempts += 1
         async with self.open(node, request) as (status, _, read):
             body = await _read_all(read)
         try:

@@ -1,4 +1,4 @@
-"""The loop that runs a handler for each message of a queue. docs/using/workers.md states its rules.
+"""The loop that runs a handler for each message of one or many queues. docs/using/workers.md states its rules.
 
 Only the loop changes the worker's state. Requests and handlers run elsewhere, and post their results to it.
 """
@@ -7,14 +7,15 @@ import asyncio
 import math
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 from ._arguments import Duration, Json, _duration_text, _seconds
-from ._batches import _MAX_BATCH, _MAX_REASON_CHARS, _Batches
+from ._batches import _MAX_BATCH, _MAX_REASON_CHARS, _OUTAGE_PAUSE, _Batches, _DeliveryKey, _Popped, _Selection, _Settled
 from ._claims import _LOST_AFTER, _RENEW_AFTER, Job
 from ._deliveries import _Delivery, _Lane, _Settlement
 from ._errors import Error
+from ._feeds import _Feed, _Feeds
 from ._isolation import _Isolation
 from ._nodes import _log
 from ._outcomes import _ACK, _RELEASE, GiveUp, Snooze, _describe, _hidden_release, _is_hidden_release, _release
@@ -38,13 +39,12 @@ _CANCELED = (asyncio.CancelledError, _ForeignExit)  # how the end of asyncio.run
 
 class _Worker:
     def __init__(
-        self, transport: _Transport, runner: _Runner, queue: str, handler: Callable[[Job], Awaitable[object]],
+        self, transport: _Transport, runner: _Runner, selection: _Selection, handler: Callable[[Job], Awaitable[object]],
         concurrency: int, visibility: Duration, retries: _RetryPolicy, timeout: Duration | None, grace: Duration,
-        dead: bool,
     ) -> None:
         self._transport = transport
         self._runner = runner
-        self._queue = queue
+        self._selection = selection
         self._handler = handler
         self._concurrency = concurrency
         self._visibility = _seconds("visibility", visibility)
@@ -61,14 +61,14 @@ class _Worker:
             raise ValueError("timeout must be more than zero")
         self._renewal = {"outcome": "renew", "visibility": _duration_text("visibility", visibility)}
 
-        self._batches = _Batches(transport, queue, self._visibility, retries.max_attempts, dead)
+        self._batches = _Batches(transport, selection, self._visibility, retries.max_attempts)
         self._bell = transport.runtime.bell()
         self._posted: deque[Callable[[], None]] = deque()
         # The handlers that are about to begin. Requests wait for the last one, so that all which return immediately
         # share them. Only one pop is in flight, so the parts of a split batch would keep waiting for each other.
         self._starting: set[_Delivery] = set()
 
-        self._held: dict[str, _Delivery] = {}  # those that it renews, by ID
+        self._held: dict[_DeliveryKey, _Delivery] = {}  # those that it renews
         self._unstarted: deque[_Delivery] = deque()
         self._running: set[_Delivery] = set()  # including aborted ones
         self._occupying: set[_Delivery] = set()
@@ -79,9 +79,9 @@ class _Worker:
         self._main = _Lane(max_requests=1, max_jobs=_MAX_BATCH, stall_timeout=_STALL_TIMEOUT)
         self._in_doubt = _Lane(max_requests=_MAX_SINGLE_SETTLES, max_jobs=1)
         self._lanes = self._main, self._in_doubt
-        self._is_popping = False
+        self._feeds = _Feeds(selection.is_set)
         self._isolation = _Isolation(self._held.values(), self._main, self._visibility, retries.max_attempts)
-        self._pop_due = math.inf  # when a pause for a suspect ends
+        self._pop_due = math.inf  # when a pause for a suspect ends, or the feeds need attention
 
         self._grace_end = math.inf
         self._exit_due = math.inf
@@ -101,7 +101,7 @@ class _Worker:
 
         self._batches.end_settles.set()
         if any(lane.unsent or lane.settlements for lane in self._lanes):
-            _log.warning("queue %r: the last jobs could not be settled, so they may run again", self._queue)
+            _log.warning("%s: the last jobs could not be settled, so they may run again", self._selection)
         if self._failure and not self._is_interrupted:
             raise self._failure
 
@@ -124,7 +124,10 @@ class _Worker:
         if not self._starting or now >= min(self._main.renewal_due, self._in_doubt.renewal_due) or self._is_stopping:
             for lane in self._lanes:
                 self._send_settles(lane, now)
-            self._send_pop(now)
+            if not self._is_stopping:
+                self._send_pop(now)
+                self._send_search(now)
+                self._pop_due = min(self._pop_due, self._feeds.next_check(now))
 
         # The call cannot return while an aborted handler has its thread, so the end of the grace has to force it out.
         has_callers_thread = self._runner.uses_caller and self._running and self._grace_end < math.inf
@@ -132,7 +135,7 @@ class _Worker:
             return True
         if self._is_interrupted:
             self._exit_due = min(self._exit_due, now + _CLEANUP_TIMEOUT)
-        return (self._is_popping or any(lane.settlements for lane in self._lanes)) and now < self._exit_due
+        return (self._feeds.has_requests() or any(lane.settlements for lane in self._lanes)) and now < self._exit_due
 
     def _post(self, action: Callable[[], None]) -> None:
         self._posted.append(action)
@@ -171,39 +174,65 @@ class _Worker:
 
     # Popping.
 
+    def _send_search(self, now: float) -> None:
+        found = None
+
+        async def search() -> None:
+            nonlocal found
+            found = await self._batches.search()
+
+        def end(error: BaseException | None) -> None:
+            self._feeds.end_search(found, time.monotonic())
+            self._check_request(error)
+
+        if self._feeds.begin_search(now):
+            self._runner.start_request(search, lambda error: self._post(partial(end, error)))
+
     def _send_pop(self, now: float) -> None:
         if (pause_end := self._isolation.pause_end(now)) is not None:
             self._pop_due = pause_end
             return
-        free = self._concurrency - len(self._occupying)
+        count = min(self._concurrency - len(self._occupying), _MAX_BATCH)
         is_backed_up = self._main.has_failed or len(self._in_doubt.unsent) >= _MAX_BATCH
-        if free <= 0 or self._is_popping or self._is_stopping or is_backed_up:
+        feed = self._feeds.begin_pop(now) if count > 0 and not is_backed_up else None
+        if feed is None:
             return
+        source, popped = feed.source, _Popped()
 
         async def pop() -> None:
-            self._posted.append(partial(self._receive, *await self._batches.pop(free)))
+            nonlocal popped
+            popped = await self._batches.pop(count, source)
 
-        self._is_popping = True
-        self._runner.start_request(pop, lambda error: self._post(partial(self._end_pop, error)))
+        def end(error: BaseException | None) -> None:
+            self._check_request(error)
+            self._receive(feed, count, popped)
 
-    def _end_pop(self, error: BaseException | None) -> None:
-        self._is_popping = False
+        self._runner.start_request(pop, lambda error: self._post(partial(end, error)))
+
+    def _check_request(self, error: BaseException | None) -> None:
         if error and not isinstance(error, _CANCELED):
             self._stop(error)
 
-    def _receive(self, messages: Sequence[Json], taken: float) -> None:
-        queues, now = (self._queue, self._batches.source), time.monotonic()
-        for message in messages:
-            job = Job(**_message_fields(message), _queues=queues)
-            delivery = _Delivery(job, now, taken, bool(message.get("alone")), self._main)
-            release = self._isolation.admit(now) if delivery.is_alone and not self._is_stopping else None
-            self._held[job.id] = delivery
+    def _receive(self, feed: _Feed, count: int, popped: _Popped) -> None:
+        now = time.monotonic()
+        has_more = len(popped.messages) == count and popped.shard == feed.shard
+        has_handlers = self._feeds.end_pop(feed, bool(popped.messages), has_more, now)
+        for message in popped.messages:
+            job = Job(**_message_fields(message), queue=message["queue"], _worked_on=self._selection.name)
+            delivery = _Delivery(job, now, popped.taken, bool(message.get("alone")), self._main, popped.shard)
+            release = None if has_handlers else _RELEASE
+            if has_handlers and delivery.is_alone and not self._is_stopping:
+                release = self._isolation.admit(now)
+                if release and not _is_hidden_release(release):
+                    self._feeds.keep_turn(feed)
+
+            self._held[delivery.key] = delivery
             self._occupying.add(delivery)
+            self._main.renewal_due = min(self._main.renewal_due, popped.taken + self._visibility * _RENEW_AFTER)
             if release:
                 self._decide(delivery, release)
             else:
                 self._unstarted.append(delivery)
-        self._main.renewal_due = min(self._main.renewal_due, taken + self._visibility * _RENEW_AFTER)
 
     # Handling.
 
@@ -212,7 +241,7 @@ class _Worker:
             delivery = self._unstarted[0]
             if self._is_stopping:
                 self._decide(delivery, _RELEASE)
-            elif delivery.job.id in self._held:
+            elif delivery.key in self._held:
                 if now >= delivery.renewed + self._visibility * _START_WITHIN:
                     return
                 self._start(delivery)
@@ -326,7 +355,7 @@ class _Worker:
         """Ends the renewals of a job and adds its outcome to the next settle, unless that has happened before."""
         claim = delivery.job._claim
         delivery.send_by = math.inf
-        if self._held.pop(delivery.job.id, None) and delivery.outcome and not claim.settled:
+        if self._held.pop(delivery.key, None) and delivery.outcome and not claim.settled:
             if claim.may_be_settled:
                 delivery.lane = self._in_doubt
             delivery.lane.unsent[delivery] = None
@@ -382,17 +411,22 @@ class _Worker:
                 lane.has_failed = False
                 return
 
-            outcomes = []
-            for delivery in renewing:
-                outcomes.append({"id": delivery.job.id, **self._renewal})
-                delivery.is_renewing = True
-            for delivery in finished:
-                outcomes.append({"id": delivery.job.id, **(delivery.outcome or {})})
-                del lane.unsent[delivery]
-                self._vacate(delivery)
-            settlement = _Settlement(self._batches.new_settle(outcomes), finished, renewing, now)
-            lane.settlements.append(settlement)
-            self._start_settle(lane, settlement)
+            # Each shard gets a request, so that only the jobs of an unavailable one stall.
+            for shard in {delivery.shard for delivery in renewing + finished}:
+                self._send_settle(lane, _on_shard(finished, shard), _on_shard(renewing, shard), now)
+
+    def _send_settle(self, lane: _Lane, finished: list[_Delivery], renewing: list[_Delivery], now: float) -> None:
+        outcomes = []
+        for delivery in renewing:
+            outcomes.append((delivery.key, self._renewal))
+            delivery.is_renewing = True
+        for delivery in finished:
+            outcomes.append((delivery.key, delivery.outcome or {}))
+            del lane.unsent[delivery]
+            self._vacate(delivery)
+        settlement = _Settlement(self._batches.new_settle(outcomes), finished, renewing, now)
+        lane.settlements.append(settlement)
+        self._start_settle(lane, settlement)
 
     def _next_outcomes(self, lane: _Lane, count: int) -> list[_Delivery]:
         finished: list[_Delivery] = []
@@ -411,25 +445,28 @@ class _Worker:
                 delivery.lane = self._in_doubt
                 self._in_doubt.renewal_due = now
 
-        held = sorted((d for d in held if d.lane is lane and not d.is_renewing), key=lambda delivery: delivery.renewed)
+        held = [delivery for delivery in held if delivery.lane is lane and not delivery.is_renewing]
+        retry_due = min((d.renew_after for d in held if d.renew_after > now), default=math.inf)
+        held = sorted((d for d in held if d.renew_after <= now), key=lambda delivery: delivery.renewed)
         due = []
         if held and now >= held[0].renewed + self._visibility * _RENEW_AFTER:
             due = [d for d in held[:lane.max_jobs] if now >= d.renewed + self._visibility * _RENEW_ALONG_AFTER]
-        lane.renewal_due = held[0].renewed + self._visibility * _RENEW_AFTER if held else math.inf
+        lane.renewal_due = min(retry_due, held[0].renewed + self._visibility * _RENEW_AFTER if held else math.inf)
         return due
 
     def _start_settle(self, lane: _Lane, settlement: _Settlement) -> None:
         async def settle() -> None:
             has_hidden_release = any(_is_hidden_release(delivery.outcome) for delivery in settlement.finished)
-            settlement.result = await self._batches.settle(settlement.request, has_hidden_release)
+            keys = [delivery.key for delivery in settlement.renewing + settlement.finished]
+            settlement.result = await self._batches.settle(settlement.request, keys, has_hidden_release)
 
         self._runner.start_request(settle, lambda error: self._post(partial(self._end_settle, lane, settlement, error)))
 
     def _end_settle(self, lane: _Lane, settlement: _Settlement, error: BaseException | None) -> None:
         result = settlement.result
         if settlement not in lane.settlements:
-            if result is not None and not isinstance(result, Error):
-                self._confirm_stalled(settlement, set(result))
+            if isinstance(result, _Settled):
+                self._confirm_stalled(settlement, result)
             return
         lane.has_failed = result is None or isinstance(result, Error)
         if isinstance(error, _CANCELED):
@@ -443,8 +480,8 @@ class _Worker:
                 self._lose(delivery, "its renewal was rejected")
         elif isinstance(result, Error):
             self._retry(lane, settlement.finished, result)
-        else:
-            self._confirm(settlement, set(result or ()))
+        elif result:
+            self._confirm(settlement, result)
 
     def _leave_lane(self, lane: _Lane, settlement: _Settlement) -> None:
         lane.settlements.remove(settlement)
@@ -461,8 +498,8 @@ class _Worker:
             delivery.is_resent = True
             self._in_doubt.unsent[delivery] = None
 
-    def _confirm_stalled(self, stalled: _Settlement, missing: set[str]) -> None:
-        self._confirm(stalled, missing)
+    def _confirm_stalled(self, stalled: _Settlement, result: _Settled) -> None:
+        self._confirm(stalled, result)
         for delivery in stalled.finished:
             self._in_doubt.unsent.pop(delivery, None)
         for delivery in stalled.renewing:
@@ -487,22 +524,31 @@ class _Worker:
         if lane is self._main:
             self._occupying.update(finished)
 
-    def _confirm(self, settlement: _Settlement, missing: set[str]) -> None:
+    def _confirm(self, settlement: _Settlement, result: _Settled) -> None:
         for delivery in settlement.renewing:
-            if delivery.job.id in missing:
+            rejection = result.rejected.get(delivery.key)
+            if delivery.key in result.missing:
                 self._lose(delivery, "it has expired or was canceled")
+            elif rejection and rejection.reason == "denied":
+                self._lose(delivery, f"its renewal was rejected: {rejection}")
+            elif rejection:
+                _log.warning("%s could not be renewed: %s", self._attempt_name(delivery.job), rejection)
+                delivery.renew_after = time.monotonic() + _OUTAGE_PAUSE
             elif settlement.sent >= delivery.renewed:  # a stalled batch can be overtaken
                 delivery.renewed = settlement.sent
                 delivery.lane = self._main
-                if delivery.execution and delivery.job.id in self._held:
+                if delivery.execution and delivery.key in self._held:
                     self._extend_claim(delivery)
         for delivery in settlement.finished:
-            if delivery.job.id in missing and delivery.outcome is _ACK and not delivery.is_resent:
+            is_resent = delivery.is_resent or result.may_be_repeated
+            if rejection := result.rejected.get(delivery.key):
+                _log.warning("%s is left to its visibility timeout: %s", self._attempt_name(delivery.job), rejection)
+            elif delivery.key in result.missing and delivery.outcome is _ACK and not is_resent:
                 _log.warning("%s has succeeded, but is not in flight any more", self._attempt_name(delivery.job))
 
     def _lose(self, delivery: _Delivery, cause: str) -> None:
         claim = delivery.job._claim
-        if delivery.job.id not in self._held or claim.settled:
+        if delivery.key not in self._held or claim.settled:
             return
         if delivery.is_decided:
             delivery.outcome = None
@@ -519,4 +565,9 @@ class _Worker:
         delivery.abort_at = delivery.limit
 
     def _attempt_name(self, job: Job) -> str:
-        return f"queue {self._queue!r}: attempt {job.attempts} at message {repr(job.name) if job.name else job.push_id}"
+        queue = job.queue if self._selection.is_set else self._selection.name
+        return f"queue {queue!r}: attempt {job.attempts} at message {repr(job.name) if job.name else job.push_id}"
+
+
+def _on_shard(deliveries: list[_Delivery], shard: int) -> list[_Delivery]:
+    return [delivery for delivery in deliveries if delivery.shard == shard]

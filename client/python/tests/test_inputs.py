@@ -34,8 +34,8 @@ OPTIONS: dict[str, Any] = {
     "max": 0, "compares": [{"key": "k", "version": 0}], "otherwise": [{"get": {"key": "k"}}], "body": "b",
     "wait": 100, "owner": "o", "priority": 7, "delay": 70, "at": datetime(2100, 1, 1, tzinfo=timezone.utc),
     "visibility": 70, "max_attempts": 7, "reason": "r", "state": "dead", "stop": STOPPED, "cancel": STOPPED,
-    "backoff": 7, "max_backoff": 0.5, "timeout": 7, "concurrency": 7, "ids": ["j"],
-    **dict.fromkeys(["all", "dead"], True),
+    "backoff": 7, "max_backoff": 0.5, "timeout": 7, "concurrency": 7, "max_in_flight": 7, "ids": ["j"],
+    **dict.fromkeys(["all", "dead", "as_prefix"], True),
     **dict.fromkeys(["stale", "reverse", "keys_only", "keep_ttl", "all_keys", "initial", "prev", "shared"], True),
     "running": True,
 }
@@ -51,7 +51,8 @@ TESTED_ELSEWHERE = [("work", "grace")]
 # The only parameters that take None. It must never remove a restriction from a write, or move a read in time.
 TAKE_NONE = {
     "ttl", "ensure_ttl", "limit", "token", "after", "owner", "priority", "delay", "at",
-    "visibility", "max_attempts", "max_backoff", "timeout", "stop", "cancel", "body", "grant_lease lock",
+    "visibility", "max_attempts", "max_in_flight", "max_backoff", "timeout", "stop", "cancel", "body",
+    "grant_lease lock",
     *(f"{read} {bound}" for read in ("list", "count", "watch", "watch_revisions") for bound in ("start", "end")),
 }
 # The only parameters that take "". For a read, an empty prefix or bound leaves the range open.

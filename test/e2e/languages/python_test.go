@@ -76,7 +76,7 @@ func TestInstalledPython(t *testing.T) {
 		"test_event_loops", "test_failures", "test_slow", "test_transactions", "test_watches", "test_latches", "test_idempotency",
 		"test_quorum", "test_counters", "test_jobs", "test_results", "test_handlers", "test_inputs", "test_endpoints",
 		"test_bulk", "test_txjobs", "test_worker", "test_batches", "test_proxies", "test_steering", "test_fences", "test_forks",
-		"test_commits", "test_timeouts",
+		"test_commits", "test_timeouts", "test_feeds", "test_tenants",
 	}
 	var running sync.WaitGroup
 	for i, proxy := range loopback.Free(t, len(modules)) {
