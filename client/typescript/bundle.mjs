@@ -6,7 +6,7 @@ import { fileURLToPath } from "node:url";
 
 // In dependency order. The modules become one file that users can copy, so their top-level names must be unique.
 const MODULES =
-  "types keys responses errors arguments callbacks outage scope membership fences probes commits endpoint idempotency cluster waits claim hold failures taken settler isolation worker streams reads states txrange deferred counters sharedreads txjobs transaction timeouts transact bulk client";
+  "types keys responses errors arguments callbacks outage scope membership fences probes commits endpoint idempotency cluster waits claim hold failures taken settler isolation feeds worker streams reads states txrange deferred counters sharedreads txjobs transaction timeouts transact bulk client";
 // The types in types.ts are public too.
 export const PUBLIC = ["Client", "GiveUp", "KvdError", "Snooze", "bytes", "hasReason", "unfenced"];
 const HEADER = "// Code generated from kvd's client/typescript/src by bundle.mjs. DO NOT EDIT.\n\n";

@@ -91,6 +91,12 @@ export function toCount(name: string, value: unknown): number {
   return number;
 }
 
+export function toMaxInFlight(name: string, value: unknown): number {
+  const limit = toCount(name, value);
+  if (limit < 1 || limit > 1000) throw invalid(name, value, "1 to 1000, or omitted for no limit");
+  return limit;
+}
+
 /** Returns an amount or a bound of a counter. A number beyond 2^53 has already been rounded. */
 export function toInteger(name: string, value: unknown): bigint {
   const isExact =
@@ -196,6 +202,7 @@ const PARAMETERS: Record<string, [string, (name: string, value: unknown) => Para
   lock: ["lock", toNonEmpty],
   max: ["max", toDecimal],
   maxAttempts: ["max_attempts", toCount],
+  maxInFlight: ["max_in_flight", toMaxInFlight],
   min: ["min", toDecimal],
   owner: ["owner", toName],
   prefix: ["prefix", toName],

@@ -227,6 +227,7 @@ export class Cluster {
       node = this.failOver(node);
       cause = failure.message;
       mayBeApplied ||= wasSent && isWrite && !needsKey;
+      scope.wasResent ||= wasSent;
       unreachable = wasSent ? 0 : unreachable + 1;
       if (failure instanceof AbandonedError) abandoned++;
       const backsOff = unreachable % this.endpoints.length === 0;

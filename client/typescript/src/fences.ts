@@ -76,6 +76,7 @@ const UNFENCED_ROUTES = [
   /^\w+ \/v1\/(leases|locks|latches|idempotency-keys)(\/|$)/,
   // The pops, renewals and outcomes of deliveries.
   /^POST \/v1\/queues\/[^/]+\/(pop|batch\/pop|settle|[^/]+\/(nack|release|renew))$/,
+  /^POST \/v1\/queue-sets\/[^/]+\/(pop|settle)$/,
   /^DELETE \/v1\/queues\/[^/]+\/[^/]+$/,
 ];
 const READ_OPERATIONS = ["get", "range", "job_state"];

@@ -15,6 +15,8 @@ export class Scope {
   readonly signal?: AbortSignal;
   /** Whether a request may have reached a node. */
   wasSent = false;
+  /** Whether a request was sent again after an attempt that may have reached a node. */
+  wasResent = false;
   /** Whether to keep trying while no node accepts connections. */
   outlastsOutages = false;
   /** Is set for waits, whose caller would otherwise not learn of an outage. */

@@ -1,5 +1,5 @@
-// Renews the jobs of a worker and reports their outcomes. One request is in flight, and the next one carries all that has
-// become due meanwhile.
+// Renews the jobs of a worker and reports their outcomes. One batch is in flight, and the next one carries all that has
+// become due meanwhile. A batch has a request for each shard, so that only the jobs of an unavailable one stall.
 //
 // A request waits while a transaction in doubt locks any of its jobs. So a job takes a second lane if its handler has
 // sent its own ack, or its batch has stalled. There it has requests of its own, and occupies no handler.
@@ -12,7 +12,7 @@ import { hasReason, KvdError } from "./errors.js";
 import type { OutageReporter } from "./outage.js";
 import { atTime, pause, Scope } from "./scope.js";
 import type { TakenJob } from "./taken.js";
-import { batchCall, MAX_BATCH } from "./waits.js";
+import { batchCall, MAX_BATCH, type Selection, setCall } from "./waits.js";
 
 export const WORKER_RETRY_MS = 1_000;
 /** How long a request occupies the first lane. */
@@ -32,15 +32,19 @@ export type Outcome = {
   alone?: boolean;
 };
 type Settlement = { taken: TakenJob; outcome: Outcome; mayBeApplied?: boolean };
+/** The settlements of one request, and their JSON. */
+type SettleRequest = { batch: Settlement[]; entries: string[] };
+/** `missing` has the IDs of a single queue, or else indexes. Only a queue of a set rejects its own outcomes. */
+type SettleResponse = { missing?: (string | number)[]; rejected?: { index: number; reason: string; message: string }[] };
 
 class Lane {
   readonly maxSenders: number;
   readonly maxJobs: number;
   unsent: Settlement[] = [];
   outcomesInFlight = 0;
-  /** Each has one request in flight. */
+  /** Each has one batch in flight. */
   senders = 0;
-  /** Whether the last request has failed, and is being retried. */
+  /** Whether the last batch has failed, and is being retried. */
   hasFailed = false;
 
   constructor(maxSenders: number, maxJobs: number) {
@@ -55,7 +59,7 @@ class Lane {
 
 /** What a settler tells its worker. None of these may throw. */
 type SettlerEvents = {
-  /** A held job was not renewed in time, or is missing. */
+  /** A held job was not renewed in time, is denied, or is missing. */
   onLoss(taken: TakenJob, error: KvdError, isMissing: boolean): void;
   /** An outcome has not taken effect, or may not have. */
   onUnsettled(taken: TakenJob, error: unknown): void;
@@ -72,14 +76,13 @@ export function isTransient(error: unknown): error is KvdError {
 
 export class Settler {
   readonly #cluster: Cluster;
+  readonly #selection: Selection;
   readonly #visibilityMs: number;
   readonly #outage: OutageReporter;
   readonly #events: SettlerEvents;
   readonly #renewal: Outcome;
   readonly #closed = new AbortController();
 
-  /** The queue of all jobs. For dead letters, only a pop tells its name. */
-  #queue = "";
   /** The jobs to renew. */
   readonly #held = new Set<TakenJob>();
   /** Those of them whose renewal is due, or in flight. */
@@ -91,7 +94,8 @@ export class Settler {
   #timerAt = Infinity;
   #cancelTimer = () => {};
 
-  constructor(cluster: Cluster, visibilityMs: number, outage: OutageReporter, events: SettlerEvents) {
+  constructor(cluster: Cluster, selection: Selection, visibilityMs: number, outage: OutageReporter, events: SettlerEvents) {
+    this.#selection = selection;
     this.#cluster = cluster;
     this.#visibilityMs = visibilityMs;
     this.#outage = outage;
@@ -126,8 +130,7 @@ export class Settler {
   }
 
   /** Renews jobs from now on. Their visibility timeout has begun at `since` or later. */
-  hold(queue: string, jobs: TakenJob[], since: number): void {
-    this.#queue = queue;
+  hold(jobs: TakenJob[], since: number): void {
     const now = performance.now();
     const renewAt = since + this.#visibilityMs * RENEW_AFTER;
     const isConfirmed = now < renewAt;
@@ -219,11 +222,12 @@ export class Settler {
     for (;;) {
       this.#startRenewing(); // a job may have changed its lane since it became due
       if (!this.#hasWork(lane)) break;
-      const { batch, body } = this.#nextBatch(lane);
-      const outcomes = batch.filter(({ outcome }) => outcome !== this.#renewal).length;
+      const requests = this.#nextBatch(lane);
+      const outcomes = requests.flatMap(({ batch }) => batch).filter(({ outcome }) => outcome !== this.#renewal).length;
       lane.outcomesInFlight += outcomes;
       this.#events.onProgress();
-      await this.#send(lane, batch, body, outcomes === 0);
+      const failures = await Promise.all(requests.map((request) => this.#send(lane, request)));
+      lane.hasFailed = failures.includes(true);
       lane.outcomesInFlight -= outcomes;
       if (lane.hasFailed) await pause(WORKER_RETRY_MS, this.#closed.signal);
     }
@@ -233,30 +237,37 @@ export class Settler {
   }
 
   /** Renewals come first, because they have a deadline. */
-  #nextBatch(lane: Lane): { batch: Settlement[]; body: Buffer } {
+  #nextBatch(lane: Lane): SettleRequest[] {
     const renewals = this.#dueIn(lane).map((taken) => ({ taken, outcome: this.#renewal }));
-    const batch: Settlement[] = [];
-    const entries: string[] = [];
+    const byShard = new Map<number, SettleRequest>();
+    let count = 0;
     let length = 0;
     for (const settlement of [...renewals, ...lane.unsent]) {
-      if (batch.length === lane.maxJobs || length > MAX_BATCH_LENGTH) break;
-      const entry = JSON.stringify({ id: settlement.taken.job.id, ...settlement.outcome });
+      if (count === lane.maxJobs || length > MAX_BATCH_LENGTH) break;
+      const { job, shard } = settlement.taken;
+      const entry = JSON.stringify({ queue: this.#selection.isSet ? job.queue : undefined, id: job.id, ...settlement.outcome });
       length += entry.length;
-      entries.push(entry);
-      batch.push(settlement);
+      count++;
+
+      const request = byShard.get(shard) ?? { batch: [], entries: [] };
+      byShard.set(shard, request);
+      request.entries.push(entry);
+      request.batch.push(settlement);
       if (settlement.outcome === this.#renewal) this.#renewing.add(settlement.taken);
     }
 
-    lane.unsent.splice(0, Math.max(batch.length - renewals.length, 0));
-    return { batch, body: Buffer.from(`{"jobs":[${entries.join(",")}]}`) };
+    lane.unsent.splice(0, Math.max(count - renewals.length, 0));
+    return [...byShard.values()];
   }
 
-  async #send(lane: Lane, batch: Settlement[], body: Buffer, isRepeatable: boolean): Promise<void> {
+  /** Returns whether the request has failed, and is being retried. */
+  async #send(lane: Lane, { batch, entries }: SettleRequest): Promise<boolean> {
+    const { isSet } = this.#selection;
     const call = {
-      ...batchCall(this.#queue, "settle"),
-      body,
+      ...(isSet ? setCall(this.#selection, "settle") : batchCall((batch[0] as Settlement).taken.job.queue, "settle")),
+      body: Buffer.from(`{"jobs":[${entries.join(",")}]}`),
       silenceMs: renewalSilenceMs(this.#visibilityMs),
-      isRepeatable,
+      isRepeatable: isSet || batch.every(({ outcome }) => outcome === this.#renewal),
       isRenewal: true,
     };
     const scope = new Scope(RETRY_WINDOW_MS, this.#closed.signal);
@@ -264,29 +275,51 @@ export class Settler {
     scope.outlastsOutages = true;
 
     const started = performance.now();
-    const response = this.#cluster.send<{ missing?: string[] }>(call, scope).then(
-      ({ missing }) => new Set(missing),
+    const response = this.#cluster.send<SettleResponse>(call, scope).then(
+      (settled) => {
+        // Without an idempotency key, a resend finds the deliveries missing that it has ended itself.
+        if (isSet && scope.wasResent) for (const settlement of batch) settlement.mayBeApplied = true;
+        return { settled };
+      },
       (error: unknown) => ({ error }),
     );
     const result = await (lane === this.#main ? unlessStalled(response) : response);
 
     for (const { taken, outcome } of batch) if (outcome === this.#renewal) this.#renewing.delete(taken);
-    lane.hasFailed = false;
-    if (result instanceof Set) this.#recordSuccess(batch, started, result);
-    else if (result) this.#recordFailure(lane, batch, result.error);
+    if (result && "error" in result) return this.#recordFailure(lane, batch, result.error);
+    if (result) this.#recordSuccess(batch, started, result.settled);
     else {
       this.#resendSingly(batch);
-      response.then((late) => late instanceof Set && this.#recordLateSuccess(batch, started, late));
+      response.then((late) => "settled" in late && this.#recordLateSuccess(batch, started, late.settled));
     }
+    return false;
   }
 
-  #recordSuccess(batch: Settlement[], started: number, missing: Set<string>): void {
-    for (const { taken, outcome, mayBeApplied } of batch) {
-      const isMissing = missing.has(taken.job.id);
-      if (outcome === this.#renewal) this.#recordRenewal(taken, started, isMissing);
+  #recordSuccess(batch: Settlement[], started: number, settled: SettleResponse): void {
+    const missing = new Set(settled.missing);
+    const rejected = new Map(settled.rejected?.map(({ index, reason, message }) => [index, new KvdError(reason, message)]));
+    for (const [index, { taken, outcome, mayBeApplied }] of batch.entries()) {
+      const isMissing = missing.has(this.#selection.isSet ? index : taken.job.id);
+      const rejection = rejected.get(index);
+      if (rejection) this.#recordRejection(taken, outcome, rejection);
+      else if (outcome === this.#renewal) this.#recordRenewal(taken, started, isMissing);
       else if (isMissing && outcome.outcome === "ack" && !mayBeApplied)
         this.#events.onUnsettled(taken, missingError(taken));
     }
+  }
+
+  /** Leaves a job to its visibility timeout. Only a renewal that was not denied is sent again. */
+  #recordRejection(taken: TakenJob, outcome: Outcome, error: KvdError): void {
+    const isDue = outcome === this.#renewal && this.#due.delete(taken);
+    if (isDue && error.reason === "denied") {
+      this.#drop(taken);
+      this.#events.onLoss(taken, error, false);
+      return;
+    }
+    this.#events.onUnsettled(taken, error);
+    if (!isDue) return;
+    taken.renewAt = Math.min(performance.now() + WORKER_RETRY_MS, lossTime(taken));
+    this.#checkAt(taken.renewAt);
   }
 
   #recordRenewal(taken: TakenJob, started: number, isMissing: boolean): void {
@@ -318,22 +351,21 @@ export class Settler {
   }
 
   /** Withdraws the outcomes that a stalled batch has applied. The jobs that it has renewed return to the first lane. */
-  #recordLateSuccess(stalled: Settlement[], started: number, missing: Set<string>): void {
-    this.#recordSuccess(stalled, started, missing);
+  #recordLateSuccess(stalled: Settlement[], started: number, settled: SettleResponse): void {
+    this.#recordSuccess(stalled, started, settled);
     for (const { taken, outcome } of stalled) if (outcome === this.#renewal) taken.hasStalled = false;
     const applied = new Set(stalled);
     for (const settlement of this.#inDoubt.unsent.splice(0)) if (!applied.has(settlement)) this.#enqueue(settlement);
     this.#events.onProgress();
   }
 
-  /** An ID names one delivery, so an outcome can be sent again. */
-  #recordFailure(lane: Lane, batch: Settlement[], error: unknown): void {
+  /** An ID names one delivery, so an outcome can be sent again. Returns whether there is something to retry. */
+  #recordFailure(lane: Lane, batch: Settlement[], error: unknown): boolean {
     const isClosed = this.#closed.signal.aborted;
     if (!isClosed && hasReason(error, "invalid") && batch.some(isHiddenRelease)) {
       const finished = batch.filter(({ outcome }) => outcome !== this.#renewal);
       lane.unsent = [...finished.map((settlement) => this.#forPreviousRelease(settlement)), ...lane.unsent];
-      lane.hasFailed = true;
-      return;
+      return true;
     }
     if (isClosed) this.#due.clear();
     else if (isTransient(error)) this.#outage.report(error);
@@ -349,7 +381,7 @@ export class Settler {
       else this.#events.onUnsettled(taken, error);
     }
     lane.unsent = [...retries, ...lane.unsent];
-    lane.hasFailed = this.#hasWork(lane);
+    return this.#hasWork(lane);
   }
 
   /** The nodes of 1.5 reject a hidden release. A renewal also keeps a name taken, but costs its job an attempt. */

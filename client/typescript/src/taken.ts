@@ -1,7 +1,8 @@
 // A message that a worker has taken, and the job that its handler sees.
 
 import type { KvdError } from "./errors.js";
-import type { Delivered, Job, Message } from "./types.js";
+import type { Delivered, Job } from "./types.js";
+import type { Batch } from "./waits.js";
 
 /** The messages that the application has acknowledged or tried to return. A worker leaves them alone. */
 export const settledMessages = new WeakSet<Delivered>();
@@ -24,6 +25,7 @@ export class TakenJob {
   readonly job: Job;
   /** Whether it may have crashed its last worker. */
   readonly isAlone: boolean;
+  readonly shard: number;
   readonly receivedAt = performance.now();
   /** When the next renewal is due. */
   renewAt = 0;
@@ -45,8 +47,9 @@ export class TakenJob {
   #controller?: AbortController;
 
   /** checkClock aborts the job if its lostAt has passed, which a blocked event loop would otherwise hide. */
-  constructor(message: Message, isAlone: boolean, checkClock: (taken: TakenJob) => void) {
-    this.isAlone = isAlone;
+  constructor(message: Batch["messages"][number], batch: Batch, checkClock: (taken: TakenJob) => void) {
+    this.isAlone = batch.isAlone;
+    this.shard = batch.shard;
     const taken = this;
     this.job = {
       ...message,

@@ -137,13 +137,13 @@ export type Message = {
   name?: string;
   /** Why its last attempt has failed. */
   reason?: string;
-  /** Only a dead letter that a worker has taken has it: the queue in which that is settled. */
+  /** Only a worker's job has it: the queue that has delivered it. For a dead letter, that is the companion. */
   queue?: string;
 };
 /** A message as an argument, which needs no value. */
 export type Delivered = Omit<Message, "value">;
 /** A message that `Client.work` renews. Its signal aborts at the time limit, after the grace, or when it is lost. */
-export type Job = Message & { readonly signal: AbortSignal; readonly lost: boolean };
+export type Job = Message & { queue: string; readonly signal: AbortSignal; readonly lost: boolean };
 export type MessageState = "waiting" | "delayed" | "taken" | "dead";
 /** A pending job is waiting or delayed. */
 export type JobState = "none" | "pending" | "taken";
@@ -209,7 +209,7 @@ export type Queues = { queues: (Depth & { queue: string })[]; more: boolean; nex
 /** A message is due after `delay`, or `at` a time. A past time means now. */
 export type Delivery = { priority?: number; delay?: Duration; at?: Date };
 export type PushOptions = CallOptions & Delivery;
-export type PopOptions = CallOptions & { wait?: Duration; visibility?: Duration; maxAttempts?: number };
+export type PopOptions = CallOptions & { wait?: Duration; visibility?: Duration; maxAttempts?: number; maxInFlight?: number };
 /** The message keeps the first 1,024 bytes of `reason`. */
 export type NackOptions = CallOptions & { delay?: Duration; maxAttempts?: number; reason?: string };
 export type WorkOptions = {
@@ -230,6 +230,10 @@ export type WorkOptions = {
   maxBackoff?: Duration;
   /** Runs the handler for the queue's dead letters instead of its messages. */
   dead?: boolean;
+  /** Serves all queues whose names begin with the given one. They take turns, and each job has its `queue`. */
+  asPrefix?: boolean;
+  /** Takes a job only while its queue has fewer in flight, with all workers together. By default, there is no limit. */
+  maxInFlight?: number;
   /** Gets the errors that the worker survives. By default, they go to `console.error`. */
   onError?: (error: unknown, message?: Message) => void;
 };

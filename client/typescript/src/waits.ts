@@ -33,7 +33,7 @@ export function lockRenewalCall(lock: Lock): Call {
   return { method: "POST", route, params: { ...params, lease }, isRepeatable: true, isRenewal: true };
 }
 
-/** A worker's dead letter is a message of another queue than the one that the application has named. */
+/** A worker's job may be from another queue than the application has named: a companion, or one under a prefix. */
 export function queueOf(queue: string, message: Delivered): string {
   return message.queue ?? queue;
 }
@@ -45,9 +45,27 @@ export function messageCall(queue: string, message: Delivered, action: string, p
   return { method: "POST", route: toRoute(...path, action), params, isRepeatable: isRenewal, isRenewal };
 }
 
+/** The jobs that a worker takes. With isSet, the name is a prefix. */
+export type Selection = { name: string; isSet: boolean; dead?: true; maxInFlight?: number };
+
 export function batchCall(queue: string, action: "batch/pop" | "settle", params?: Params): Call {
   const route = `${toRoute("queues", queue)}/${action}`;
   return { method: "POST", route, params: { ...params, worker: processName() } };
+}
+
+export function setCall({ name, dead }: Selection, action: "pop" | "settle", params?: Params): Call {
+  const route = toRoute("queue-sets", name, action);
+  return { method: "POST", route, params: { ...params, dead, worker: processName() } };
+}
+
+/** Returns a clearer error if a node of 1.5 has rejected a prefix or a limit. Only its message shows that. */
+export function explainOldNode(error: unknown): unknown {
+  const says = (reason: string, text: string) => hasReason(error, reason) && (error as KvdError).message.includes(text);
+  if (says("not_found", "unknown endpoint /v1/queue-sets/"))
+    return new KvdError("unsupported", "the node cannot serve the queues under a prefix: upgrade the cluster");
+  if (says("invalid", 'no parameter "max_in_flight"'))
+    return new KvdError("unsupported", "the node cannot limit the jobs in flight: upgrade the cluster");
+  return error;
 }
 
 /** A grant, or with `waiting`, a place in the queue of a lock. */
@@ -112,7 +130,7 @@ async function awaitGrant(cluster: Cluster, place: Lock, ttlMs: number, scope: S
 }
 
 export async function popMessage(cluster: Cluster, queue: string, options: PopOptions): Promise<Message | undefined> {
-  const params = toParams(options, "wait", "visibility", "maxAttempts");
+  const params = toParams(options, "wait", "visibility", "maxAttempts", "maxInFlight");
   const call = {
     method: "POST",
     route: toRoute("queues", queue, "pop"),
@@ -126,7 +144,7 @@ export async function popMessage(cluster: Cluster, queue: string, options: PopOp
   for (;;) {
     const message = await waitOnce<Message | undefined>(cluster, call, scope, release).catch((error) => {
       // The key of a wait can expire during an outage. A message that the request has taken returns by itself.
-      if (!hasReason(error, "request_expired") || scope.waitLeftMs === 0) throw error;
+      if (!hasReason(error, "request_expired") || scope.waitLeftMs === 0) throw explainOldNode(error);
       return undefined;
     });
     if (message || scope.waitLeftMs === 0) return message;
@@ -134,18 +152,35 @@ export async function popMessage(cluster: Cluster, queue: string, options: PopOp
   }
 }
 
-/** The messages are settled in `queue`. Their visibility timeout has begun at `since` or later. */
-export type Batch = { queue: string; messages: Message[]; isAlone: boolean; since: number };
-type BatchResponse = { messages: (Message & { alone?: boolean })[]; waited_ms?: number; queue?: string };
+/** A shard that has had a job under a prefix, and the number with which to pop from it. */
+export type Source = { shard: number; source: number };
 
-/** Waits once for a worker's messages. If the caller cancels, it returns those that have to be given back. */
+/** Waits once for a source. */
+export function findSource(cluster: Cluster, selection: Selection, scope: Scope): Promise<Source | undefined> {
+  const route = toRoute("queue-sets", selection.name, "source");
+  const params = { dead: selection.dead, max_in_flight: selection.maxInFlight };
+  return cluster.send({ method: "GET", route, params, waits: true, pollMs: MAX_SILENT_WAIT_MS }, scope);
+}
+
+/** The visibility timeout of the messages has begun at `since` or later. For a single queue, `shard` is 0. */
+export type Batch = { messages: (Message & { queue: string })[]; isAlone: boolean; since: number; shard: number };
+type BatchResponse = { messages: (Message & { alone?: boolean })[]; waited_ms?: number; queue?: string; shard?: number };
+
+/**
+ * Pops once for a worker, and waits unless that is from a source. If the caller cancels, it returns the messages that
+ * have to be given back.
+ */
 export async function popBatch(
   cluster: Cluster,
-  queue: string,
+  selection: Selection,
   params: Params,
   scope: Scope,
 ): Promise<Batch | undefined> {
-  const call = { ...batchCall(queue, "batch/pop", params), waits: true, pollMs: MAX_SILENT_WAIT_MS };
+  const { name, isSet, dead, maxInFlight } = selection;
+  const limited = { ...params, max_in_flight: maxInFlight };
+  const call = isSet
+    ? setCall(selection, "pop", limited)
+    : { ...batchCall(name, "batch/pop", { ...limited, dead }), waits: true, pollMs: MAX_SILENT_WAIT_MS };
   const started = performance.now();
   let response: BatchResponse | undefined;
   try {
@@ -157,17 +192,14 @@ export async function popBatch(
     if (!response && !hasReason(error, "request_expired")) throw error;
   }
   if (!response) {
-    await scope.backOff(0);
+    if (!isSet) await scope.backOff(0);
     return undefined;
   }
 
-  const { messages, waited_ms = 0 } = response;
-  for (const message of messages) {
-    if (response.queue) message.queue = response.queue;
-  }
+  const { messages, waited_ms = 0, queue = name, shard = 0 } = response;
   return {
-    queue: response.queue ?? queue,
-    messages,
+    messages: messages.map((message) => Object.assign(message, { queue: message.queue ?? queue })),
+    shard,
     isAlone: messages.some(({ alone }) => alone),
     since: started + waited_ms,
   };

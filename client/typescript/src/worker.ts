@@ -1,12 +1,14 @@
-// Runs a handler for the messages of a queue. One pop is in flight, which asks for as many jobs as handlers are free.
+// Runs a handler for the messages of a queue, or of all under a prefix. One pop at a time requests as many jobs as
+// handlers are free.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
-import { checkFunction, checkOptions, formatMs, invalid, toCount, toFlag, toMs, toRoute } from "./arguments.js";
+import { checkFunction, checkOptions, formatMs, invalid, toCount, toFlag, toMaxInFlight, toMs, toRoute } from "./arguments.js";
 import { checkCallback, completeWork, hasWork } from "./callbacks.js";
 import type { Cluster } from "./cluster.js";
 import { ATTEMPT_TIMEOUT_MS } from "./endpoint.js";
 import { hasReason, KvdError } from "./errors.js";
 import { describeFailure, GiveUp, isError, Snooze } from "./failures.js";
+import { Feeds } from "./feeds.js";
 import { currentFences, withFences } from "./fences.js";
 import { Isolation } from "./isolation.js";
 import type { OutageReporter } from "./outage.js";
@@ -14,7 +16,7 @@ import { atTime, onAbort, pause, Scope } from "./scope.js";
 import { isTransient, type Outcome, Settler, WORKER_RETRY_MS } from "./settler.js";
 import { TakenJob } from "./taken.js";
 import type { Job, Message, WorkOptions } from "./types.js";
-import { type Batch, MAX_BATCH, popBatch } from "./waits.js";
+import { type Batch, explainOldNode, findSource, MAX_BATCH, popBatch, type Selection } from "./waits.js";
 
 /** How long after the grace a stopping worker waits for its last outcomes to be confirmed. */
 const LAST_SETTLE_MS = ATTEMPT_TIMEOUT_MS;
@@ -35,8 +37,14 @@ function hiddenRelease(delayMs: number): Outcome {
 
 function workerSettings(queue: string, options: WorkOptions) {
   const limits = ["concurrency", "timeout", "grace", "visibility", "maxAttempts", "backoff", "maxBackoff"];
-  checkOptions(options, ["signal", ...limits, "dead", "onError"]);
+  checkOptions(options, ["signal", ...limits, "dead", "asPrefix", "maxInFlight", "onError"]);
   toRoute("queues", queue);
+  const selection: Selection = {
+    name: String(queue),
+    isSet: toFlag("asPrefix", options.asPrefix ?? false) ?? false,
+    dead: toFlag("dead", options.dead ?? false),
+    maxInFlight: options.maxInFlight === undefined ? undefined : toMaxInFlight("maxInFlight", options.maxInFlight),
+  };
   const backoffMs = toMs("backoff", options.backoff ?? 1);
   const settings = {
     signal: new Scope(0, options.signal).signal,
@@ -45,10 +53,10 @@ function workerSettings(queue: string, options: WorkOptions) {
     graceMs: toMs("grace", options.grace ?? 20),
     visibilityMs: toMs("visibility", options.visibility ?? 30),
     maxAttempts: options.maxAttempts === undefined ? undefined : toCount("maxAttempts", options.maxAttempts),
-    dead: toFlag("dead", options.dead ?? false),
+    selection,
     backoffMs,
     maxBackoffMs: toMs("maxBackoff", options.maxBackoff ?? Math.max(300, backoffMs / 1000)),
-    onError: options.onError ?? ((error: unknown, message?: Message) => printWorkerError(queue, error, message)),
+    onError: options.onError ?? ((error: unknown, message?: Message) => printWorkerError(selection, error, message)),
   };
 
   checkFunction("onError", settings.onError);
@@ -61,7 +69,8 @@ function workerSettings(queue: string, options: WorkOptions) {
   return settings;
 }
 
-function printWorkerError(queue: string, error: unknown, message?: Message): void {
+function printWorkerError({ name, isSet }: Selection, error: unknown, message?: Message): void {
+  const queue = isSet ? (message?.queue ?? name) : name;
   const id = message && (message.name ?? message.push_id ?? message.id);
   const job = message ? `, job ${JSON.stringify(id)}, attempt ${message.attempts}` : "";
   // The stack of an abort would show only the worker's own code.
@@ -71,12 +80,13 @@ function printWorkerError(queue: string, error: unknown, message?: Message): voi
 
 export class QueueWorker {
   readonly #cluster: Cluster;
-  readonly #queue: string;
   readonly #handler: (job: Job) => unknown;
   readonly #settings: ReturnType<typeof workerSettings>;
   readonly #outage: OutageReporter;
   readonly #settler: Settler;
   readonly #isolation: Isolation;
+  /** Only for a prefix. */
+  readonly #feeds?: Feeds;
   readonly #stop = new AbortController();
   /** Those of the call of `work`. Timers and signals can lead to the application's callbacks from any other scope. */
   readonly #fences = currentFences();
@@ -95,29 +105,35 @@ export class QueueWorker {
   constructor(cluster: Cluster, queue: string, handler: (job: Job) => unknown, options: WorkOptions) {
     checkCallback("the handler", handler);
     this.#cluster = cluster;
-    this.#queue = queue;
     this.#handler = handler;
     this.#settings = workerSettings(queue, options);
     this.#outage = cluster.newOutageReporter((error) => this.#report(error));
-    this.#settler = new Settler(cluster, this.#settings.visibilityMs, this.#outage, {
+    this.#settler = new Settler(cluster, this.#settings.selection, this.#settings.visibilityMs, this.#outage, {
       onLoss: (taken, error, isMissing) => this.#recordLoss(taken, error, isMissing),
       onUnsettled: ({ job }, error) => this.#report(error, job),
       onPermanentError: (error) => this.#fail(error),
       onProgress: () => this.#wake(),
     });
     this.#isolation = new Isolation(this.#settler, this.#settings.visibilityMs, this.#settings.maxAttempts);
+
+    const { selection } = this.#settings;
+    const search = () => this.#request(Infinity, (scope) => findSource(cluster, selection, scope));
+    if (selection.isSet) this.#feeds = new Feeds(search, () => this.#wake());
   }
 
   async run(): Promise<void> {
     let cancelShutdown = () => {};
     onAbort(this.#stop.signal, () => {
+      this.#feeds?.close();
       cancelShutdown = this.#beginShutdown();
     });
     const ignoreCaller = onAbort(this.#settings.signal, () => this.#stop.abort());
 
+    this.#feeds?.search();
     while (!this.#isStopping) {
-      await this.#until(() => this.#isStopping || (this.#freeHandlers > 0 && !this.#settler.isBackedUp));
-      const batch = await this.#pop();
+      await this.#until(() => this.#isStopping || this.#mayPop);
+      if (this.#isStopping) break;
+      const batch = await (this.#feeds ? this.#popInTurn(this.#feeds) : this.#pop(this.#popCount));
       if (batch) await this.#dispatch(batch);
     }
     await this.#until(() => this.#isIdle);
@@ -136,8 +152,18 @@ export class QueueWorker {
     return this.#settings.concurrency - this.#running - this.#settler.unsentOutcomes;
   }
 
+  get #mayPop(): boolean {
+    return this.#freeHandlers > 0 && !this.#settler.isBackedUp && (this.#feeds?.isReady ?? true);
+  }
+
+  /** A job that was aborted since the wait has its slot counted twice, until its outcome is sent. */
+  get #popCount(): number {
+    return Math.max(Math.min(this.#freeHandlers, MAX_BATCH), 1);
+  }
+
   get #isIdle(): boolean {
-    return this.#active.size === 0 && this.#windingDown.size === 0 && !this.#settler.hasOutcomes;
+    const hasRequests = this.#settler.hasOutcomes || this.#feeds?.isPopping;
+    return this.#active.size === 0 && this.#windingDown.size === 0 && !hasRequests;
   }
 
   /** Only `run` waits, for one condition at a time. */
@@ -149,37 +175,59 @@ export class QueueWorker {
     }
   }
 
-  /** After a stop, it still returns the messages that its request has taken. */
-  async #pop(): Promise<Batch | undefined> {
-    if (this.#isStopping) return undefined;
-    const params = {
-      // A job that was aborted since the wait has its slot counted twice, until its outcome is sent.
-      count: Math.max(Math.min(this.#freeHandlers, MAX_BATCH), 1),
-      visibility: formatMs(this.#settings.visibilityMs),
-      max_attempts: this.#settings.maxAttempts,
-      dead: this.#settings.dead,
+  /** Returns no jobs if the pop is overdue and another shard has some. Those that it takes later are released. */
+  async #popInTurn(feeds: Feeds): Promise<Batch | undefined> {
+    const count = this.#popCount;
+    let result: { batch?: Batch } | undefined;
+    let hasHandlers = true;
+    const receive = (batch?: Batch) => {
+      result = { batch };
+      if (batch && !hasHandlers) for (const taken of this.#hold(batch)) this.#settler.finish(taken, releaseOf(taken));
     };
-    const scope = this.#cluster.scope({ signal: this.#stop.signal }, Infinity);
+
+    feeds.pop(count, (source) => this.#pop(count, source), receive);
+    await this.#until(() => result !== undefined || (feeds.isOverdue && feeds.isReady));
+    hasHandlers = false;
+    return result?.batch;
+  }
+
+  /** After a stop, it still returns the messages that its request has taken. */
+  #pop(count: number, source?: number): Promise<Batch | undefined> {
+    const { selection, visibilityMs, maxAttempts } = this.#settings;
+    const params = { count, source, visibility: formatMs(visibilityMs), max_attempts: maxAttempts };
+    return this.#request(selection.isSet ? 0 : Infinity, (scope) => popBatch(this.#cluster, selection, params, scope));
+  }
+
+  /** Sends a pop or a search. It returns undefined after an error. */
+  async #request<T>(wait: number, send: (scope: Scope) => Promise<T>): Promise<T | undefined> {
+    const scope = this.#cluster.scope({ signal: this.#stop.signal }, wait);
     scope.outage = this.#outage;
     scope.outlastsOutages = true;
 
     try {
-      return await popBatch(this.#cluster, this.#queue, params, scope);
+      return await send(scope);
     } catch (error) {
       if (this.#isStopping) return undefined;
       if (isTransient(error)) this.#outage.report(error);
-      else this.#fail(error);
+      else this.#fail(explainOldNode(error));
       await pause(WORKER_RETRY_MS, this.#stop.signal);
       return undefined;
     }
   }
 
-  async #dispatch({ queue, messages, isAlone, since }: Batch): Promise<void> {
+  #hold(batch: Batch): TakenJob[] {
+    const checkClock = (taken: TakenJob) => this.#settler.checkClock(taken);
+    const jobs = batch.messages.map((message) => new TakenJob(message, batch, checkClock));
+    this.#settler.hold(jobs, batch.since);
+    return jobs;
+  }
+
+  async #dispatch(batch: Batch): Promise<void> {
     const settler = this.#settler;
-    const checkClock = (taken: TakenJob) => settler.checkClock(taken);
-    const jobs = messages.map((message) => new TakenJob(message, isAlone, checkClock));
+    const { isAlone } = batch;
     const admission = isAlone && !this.#isStopping ? this.#isolation.admit() : "start";
-    settler.hold(queue, jobs, since);
+    const jobs = this.#hold(batch);
+    if (admission === "release") this.#feeds?.keepTurn();
 
     // If a suspect waited here for the other jobs, a crash of one of them would cost it its last attempt.
     for (const taken of jobs) {

@@ -12,8 +12,8 @@ const each = (names: string, value: unknown) => Object.fromEntries(names.split("
 
 /** A value of each option that differs from its default. */
 const OPTIONS: Record<string, unknown> = {
-  ...each("stale reverse keysOnly keepTtl ifExists prev initial shared running dead", true),
-  ...each("revision ifRevision after asOf since until limit priority maxAttempts backoff concurrency", 7),
+  ...each("stale reverse keysOnly keepTtl ifExists prev initial shared running dead asPrefix", true),
+  ...each("revision ifRevision after asOf since until limit priority maxAttempts maxInFlight backoff concurrency", 7),
   ...each("ttl ensureTtl delay visibility wait", 70),
   ...each("token contains lease lock owner reason prefix", "7"),
   ...each("min max timeout maxBackoff", 0),

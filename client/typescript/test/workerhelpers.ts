@@ -36,6 +36,7 @@ export function newManualHandler() {
 
 export type Entry = {
   id: string;
+  queue?: string;
   outcome: string;
   delay?: string;
   reason?: string;

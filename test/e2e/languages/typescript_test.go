@@ -33,14 +33,15 @@ func TestInstalledTypeScript(t *testing.T) {
 		"test/failures.test.ts", "test/idempotency.test.ts", "test/counters.test.ts", "test/jobs.test.ts", "test/results.test.ts",
 		"test/inputs.test.ts", "test/endpoints.test.ts", "test/bulk.test.ts", "test/txjobs.test.ts",
 		"test/waits.test.ts", "test/batches.test.ts", "test/fences.test.ts", "test/commits.test.ts",
-		"test/worker.test.ts", "test/steering.test.ts", "test/client.test.ts")
+		"test/feeds.test.ts", "test/tenants.test.ts", "test/worker.test.ts", "test/steering.test.ts", "test/client.test.ts")
 
 	// The last file kills a node.
 	startServers(t)
 	for _, file := range []string{
 		"commonjs.test.cjs", "turns.test.js", "recipes.test.js", "features.test.js", "transactions.test.js", "failures.test.js", "idempotency.test.js",
 		"counters.test.js", "jobs.test.js", "results.test.js", "inputs.test.js", "endpoints.test.js", "bulk.test.js", "txjobs.test.js",
-		"waits.test.js", "batches.test.js", "fences.test.js", "commits.test.js", "timeouts.test.js", "worker.test.js", "steering.test.js", "client.test.js",
+		"waits.test.js", "batches.test.js", "fences.test.js", "commits.test.js", "timeouts.test.js", "feeds.test.js", "tenants.test.js",
+		"worker.test.js", "steering.test.js", "client.test.js",
 	} {
 		t.Log(run(t, dir, "node", "--test-reporter=spec", filepath.Join("test", file)))
 	}
