@@ -11,7 +11,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from ._arguments import Duration, Json, _duration_text, _seconds
-from ._batches import _MAX_BATCH, _MAX_REASON_CHARS, _OUTAGE_PAUSE, _Batches, _DeliveryKey, _Popped, _Selection, _Settled
+from ._batches import _MAX_BATCH, _MAX_REASON_CHARS, _OUTAGE_PAUSE, _Batches, _DeliveryKey, _Popped, _Selection
+from ._batches import _Settled
 from ._claims import _LOST_AFTER, _RENEW_AFTER, Job
 from ._deliveries import _Delivery, _Lane, _Settlement
 from ._errors import Error
@@ -39,8 +40,9 @@ _CANCELED = (asyncio.CancelledError, _ForeignExit)  # how the end of asyncio.run
 
 class _Worker:
     def __init__(
-        self, transport: _Transport, runner: _Runner, selection: _Selection, handler: Callable[[Job], Awaitable[object]],
-        concurrency: int, visibility: Duration, retries: _RetryPolicy, timeout: Duration | None, grace: Duration,
+        self, transport: _Transport, runner: _Runner, selection: _Selection,
+        handler: Callable[[Job], Awaitable[object]], concurrency: int, visibility: Duration, retries: _RetryPolicy,
+        timeout: Duration | None, grace: Duration,
     ) -> None:
         self._transport = transport
         self._runner = runner
