@@ -205,11 +205,11 @@ class _Worker:
             nonlocal popped
             popped = await self._batches.pop(count, source)
 
-        def end(error: BaseException | None) -> None:
+        def end(feed: _Feed, error: BaseException | None) -> None:
             self._check_request(error)
             self._receive(feed, count, popped)
 
-        self._runner.start_request(pop, lambda error: self._post(partial(end, error)))
+        self._runner.start_request(pop, lambda error: self._post(partial(end, feed, error)))
 
     def _check_request(self, error: BaseException | None) -> None:
         if error and not isinstance(error, _CANCELED):
@@ -418,7 +418,7 @@ class _Worker:
                 self._send_settle(lane, _on_shard(finished, shard), _on_shard(renewing, shard), now)
 
     def _send_settle(self, lane: _Lane, finished: list[_Delivery], renewing: list[_Delivery], now: float) -> None:
-        outcomes = []
+        outcomes: list[tuple[_DeliveryKey, Json]] = []
         for delivery in renewing:
             outcomes.append((delivery.key, self._renewal))
             delivery.is_renewing = True
