@@ -260,6 +260,12 @@ function toCount(name, value) {
         throw invalid(name, value, "a non-negative integer");
     return number;
 }
+function toMaxInFlight(name, value) {
+    const limit = toCount(name, value);
+    if (limit < 1 || limit > 1000)
+        throw invalid(name, value, "1 to 1000, or omitted for no limit");
+    return limit;
+}
 /** Returns an amount or a bound of a counter. A number beyond 2^53 has already been rounded. */
 function toInteger(name, value) {
     const isExact = typeof value === "bigint" || Number.isSafeInteger(value) || (typeof value === "string" && /^-?\d+$/.test(value));
@@ -360,6 +366,7 @@ const PARAMETERS = {
     lock: ["lock", toNonEmpty],
     max: ["max", toDecimal],
     maxAttempts: ["max_attempts", toCount],
+    maxInFlight: ["max_in_flight", toMaxInFlight],
     min: ["min", toDecimal],
     owner: ["owner", toName],
     prefix: ["prefix", toName],
@@ -726,6 +733,8 @@ class Scope {
     signal;
     /** Whether a request may have reached a node. */
     wasSent = false;
+    /** Whether a request was sent again after an attempt that may have reached a node. */
+    wasResent = false;
     /** Whether to keep trying while no node accepts connections. */
     outlastsOutages = false;
     /** Is set for waits, whose caller would otherwise not learn of an outage. */
@@ -945,6 +954,7 @@ const UNFENCED_ROUTES = [
     /^\w+ \/v1\/(leases|locks|latches|idempotency-keys)(\/|$)/,
     // The pops, renewals and outcomes of deliveries.
     /^POST \/v1\/queues\/[^/]+\/(pop|batch\/pop|settle|[^/]+\/(nack|release|renew))$/,
+    /^POST \/v1\/queue-sets\/[^/]+\/(pop|settle)$/,
     /^DELETE \/v1\/queues\/[^/]+\/[^/]+$/,
 ];
 const READ_OPERATIONS = ["get", "range", "job_state"];
@@ -1671,6 +1681,7 @@ class Cluster {
             node = this.failOver(node);
             cause = failure.message;
             mayBeApplied ||= wasSent && isWrite && !needsKey;
+            scope.wasResent ||= wasSent;
             unreachable = wasSent ? 0 : unreachable + 1;
             if (failure instanceof AbandonedError)
                 abandoned++;
@@ -1752,7 +1763,7 @@ function lockRenewalCall(lock) {
     const lease = toName("the lock's lease", lock.lease);
     return { method: "POST", route, params: { ...params, lease }, isRepeatable: true, isRenewal: true };
 }
-/** A worker's dead letter is a message of another queue than the one that the application has named. */
+/** A worker's job may be from another queue than the application has named: a companion, or one under a prefix. */
 function queueOf(queue, message) {
     return message.queue ?? queue;
 }
@@ -1766,6 +1777,19 @@ function messageCall(queue, message, action, params) {
 function batchCall(queue, action, params) {
     const route = `${toRoute("queues", queue)}/${action}`;
     return { method: "POST", route, params: { ...params, worker: processName() } };
+}
+function setCall({ name, dead }, action, params) {
+    const route = toRoute("queue-sets", name, action);
+    return { method: "POST", route, params: { ...params, dead, worker: processName() } };
+}
+/** Returns a clearer error if a node of 1.5 has rejected a prefix or a limit. Only its message shows that. */
+function explainOldNode(error) {
+    const says = (reason, text) => hasReason(error, reason) && error.message.includes(text);
+    if (says("not_found", "unknown endpoint /v1/queue-sets/"))
+        return new KvdError("unsupported", "the node cannot serve the queues under a prefix: upgrade the cluster");
+    if (says("invalid", 'no parameter "max_in_flight"'))
+        return new KvdError("unsupported", "the node cannot limit the jobs in flight: upgrade the cluster");
+    return error;
 }
 async function acquireLock(cluster, name, options) {
     const params = toParams(options, "ttl", "wait", "owner", "shared", "lease");
@@ -1823,7 +1847,7 @@ async function awaitGrant(cluster, place, ttlMs, scope) {
     throw new KvdError("locked", `lock ${name} is still held by another client at the end of the wait`);
 }
 async function popMessage(cluster, queue, options) {
-    const params = toParams(options, "wait", "visibility", "maxAttempts");
+    const params = toParams(options, "wait", "visibility", "maxAttempts", "maxInFlight");
     const call = {
         method: "POST",
         route: toRoute("queues", queue, "pop"),
@@ -1837,7 +1861,7 @@ async function popMessage(cluster, queue, options) {
         const message = await waitOnce(cluster, call, scope, release).catch((error) => {
             // The key of a wait can expire during an outage. A message that the request has taken returns by itself.
             if (!hasReason(error, "request_expired") || scope.waitLeftMs === 0)
-                throw error;
+                throw explainOldNode(error);
             return undefined;
         });
         if (message || scope.waitLeftMs === 0)
@@ -1845,9 +1869,22 @@ async function popMessage(cluster, queue, options) {
         await scope.backOff(0);
     }
 }
-/** Waits once for a worker's messages. If the caller cancels, it returns those that have to be given back. */
-async function popBatch(cluster, queue, params, scope) {
-    const call = { ...batchCall(queue, "batch/pop", params), waits: true, pollMs: MAX_SILENT_WAIT_MS };
+/** Waits once for a source. */
+function findSource(cluster, selection, scope) {
+    const route = toRoute("queue-sets", selection.name, "source");
+    const params = { dead: selection.dead, max_in_flight: selection.maxInFlight };
+    return cluster.send({ method: "GET", route, params, waits: true, pollMs: MAX_SILENT_WAIT_MS }, scope);
+}
+/**
+ * Pops once for a worker, and waits unless that is from a source. If the caller cancels, it returns the messages that
+ * have to be given back.
+ */
+async function popBatch(cluster, selection, params, scope) {
+    const { name, isSet, dead, maxInFlight } = selection;
+    const limited = { ...params, max_in_flight: maxInFlight };
+    const call = isSet
+        ? setCall(selection, "pop", limited)
+        : { ...batchCall(name, "batch/pop", { ...limited, dead }), waits: true, pollMs: MAX_SILENT_WAIT_MS };
     const started = performance.now();
     let response;
     try {
@@ -1861,17 +1898,14 @@ async function popBatch(cluster, queue, params, scope) {
             throw error;
     }
     if (!response) {
-        await scope.backOff(0);
+        if (!isSet)
+            await scope.backOff(0);
         return undefined;
     }
-    const { messages, waited_ms = 0 } = response;
-    for (const message of messages) {
-        if (response.queue)
-            message.queue = response.queue;
-    }
+    const { messages, waited_ms = 0, queue = name, shard = 0 } = response;
     return {
-        queue: response.queue ?? queue,
-        messages,
+        messages: messages.map((message) => Object.assign(message, { queue: message.queue ?? queue })),
+        shard,
         isAlone: messages.some(({ alone }) => alone),
         since: started + waited_ms,
     };
@@ -2133,6 +2167,7 @@ class TakenJob {
     job;
     /** Whether it may have crashed its last worker. */
     isAlone;
+    shard;
     receivedAt = performance.now();
     /** When the next renewal is due. */
     renewAt = 0;
@@ -2153,8 +2188,9 @@ class TakenJob {
     /** It is created on demand, because it costs more than all the rest of a job. */
     #controller;
     /** checkClock aborts the job if its lostAt has passed, which a blocked event loop would otherwise hide. */
-    constructor(message, isAlone, checkClock) {
-        this.isAlone = isAlone;
+    constructor(message, batch, checkClock) {
+        this.isAlone = batch.isAlone;
+        this.shard = batch.shard;
         const taken = this;
         this.job = {
             ...message,
@@ -2186,8 +2222,8 @@ class TakenJob {
         this.#controller?.abort(this.abortReason);
     }
 }
-// Renews the jobs of a worker and reports their outcomes. One request is in flight, and the next one carries all that has
-// become due meanwhile.
+// Renews the jobs of a worker and reports their outcomes. One batch is in flight, and the next one carries all that has
+// become due meanwhile. A batch has a request for each shard, so that only the jobs of an unavailable one stall.
 //
 // A request waits while a transaction in doubt locks any of its jobs. So a job takes a second lane if its handler has
 // sent its own ack, or its batch has stalled. There it has requests of its own, and occupies no handler.
@@ -2204,9 +2240,9 @@ class Lane {
     maxJobs;
     unsent = [];
     outcomesInFlight = 0;
-    /** Each has one request in flight. */
+    /** Each has one batch in flight. */
     senders = 0;
-    /** Whether the last request has failed, and is being retried. */
+    /** Whether the last batch has failed, and is being retried. */
     hasFailed = false;
     constructor(maxSenders, maxJobs) {
         this.maxSenders = maxSenders;
@@ -2223,13 +2259,12 @@ function isTransient(error) {
 }
 class Settler {
     #cluster;
+    #selection;
     #visibilityMs;
     #outage;
     #events;
     #renewal;
     #closed = new AbortController();
-    /** The queue of all jobs. For dead letters, only a pop tells its name. */
-    #queue = "";
     /** The jobs to renew. */
     #held = new Set();
     /** Those of them whose renewal is due, or in flight. */
@@ -2240,7 +2275,8 @@ class Settler {
     #inDoubt = new Lane(MAX_SINGLE_SETTLES, 1);
     #timerAt = Infinity;
     #cancelTimer = () => { };
-    constructor(cluster, visibilityMs, outage, events) {
+    constructor(cluster, selection, visibilityMs, outage, events) {
+        this.#selection = selection;
         this.#cluster = cluster;
         this.#visibilityMs = visibilityMs;
         this.#outage = outage;
@@ -2268,8 +2304,7 @@ class Settler {
         return this.#held.has(taken);
     }
     /** Renews jobs from now on. Their visibility timeout has begun at `since` or later. */
-    hold(queue, jobs, since) {
-        this.#queue = queue;
+    hold(jobs, since) {
         const now = performance.now();
         const renewAt = since + this.#visibilityMs * RENEW_AFTER;
         const isConfirmed = now < renewAt;
@@ -2358,11 +2393,12 @@ class Settler {
             this.#startRenewing(); // a job may have changed its lane since it became due
             if (!this.#hasWork(lane))
                 break;
-            const { batch, body } = this.#nextBatch(lane);
-            const outcomes = batch.filter(({ outcome }) => outcome !== this.#renewal).length;
+            const requests = this.#nextBatch(lane);
+            const outcomes = requests.flatMap(({ batch }) => batch).filter(({ outcome }) => outcome !== this.#renewal).length;
             lane.outcomesInFlight += outcomes;
             this.#events.onProgress();
-            await this.#send(lane, batch, body, outcomes === 0);
+            const failures = await Promise.all(requests.map((request) => this.#send(lane, request)));
+            lane.hasFailed = failures.includes(true);
             lane.outcomesInFlight -= outcomes;
             if (lane.hasFailed)
                 await pause(WORKER_RETRY_MS, this.#closed.signal);
@@ -2374,57 +2410,92 @@ class Settler {
     /** Renewals come first, because they have a deadline. */
     #nextBatch(lane) {
         const renewals = this.#dueIn(lane).map((taken) => ({ taken, outcome: this.#renewal }));
-        const batch = [];
-        const entries = [];
+        const byShard = new Map();
+        let count = 0;
         let length = 0;
         for (const settlement of [...renewals, ...lane.unsent]) {
-            if (batch.length === lane.maxJobs || length > MAX_BATCH_LENGTH)
+            if (count === lane.maxJobs || length > MAX_BATCH_LENGTH)
                 break;
-            const entry = JSON.stringify({ id: settlement.taken.job.id, ...settlement.outcome });
+            const { job, shard } = settlement.taken;
+            const entry = JSON.stringify({
+                queue: this.#selection.isSet ? job.queue : undefined,
+                id: job.id,
+                ...settlement.outcome,
+            });
             length += entry.length;
-            entries.push(entry);
-            batch.push(settlement);
+            count++;
+            const request = byShard.get(shard) ?? { batch: [], entries: [] };
+            byShard.set(shard, request);
+            request.entries.push(entry);
+            request.batch.push(settlement);
             if (settlement.outcome === this.#renewal)
                 this.#renewing.add(settlement.taken);
         }
-        lane.unsent.splice(0, Math.max(batch.length - renewals.length, 0));
-        return { batch, body: Buffer.from(`{"jobs":[${entries.join(",")}]}`) };
+        lane.unsent.splice(0, Math.max(count - renewals.length, 0));
+        return [...byShard.values()];
     }
-    async #send(lane, batch, body, isRepeatable) {
+    /** Returns whether the request has failed, and is being retried. */
+    async #send(lane, { batch, entries }) {
+        const { isSet } = this.#selection;
         const call = {
-            ...batchCall(this.#queue, "settle"),
-            body,
+            ...(isSet ? setCall(this.#selection, "settle") : batchCall(batch[0].taken.job.queue, "settle")),
+            body: Buffer.from(`{"jobs":[${entries.join(",")}]}`),
             silenceMs: renewalSilenceMs(this.#visibilityMs),
-            isRepeatable,
+            isRepeatable: isSet || batch.every(({ outcome }) => outcome === this.#renewal),
             isRenewal: true,
         };
         const scope = new Scope(RETRY_WINDOW_MS, this.#closed.signal);
         scope.outage = this.#outage;
         scope.outlastsOutages = true;
         const started = performance.now();
-        const response = this.#cluster.send(call, scope).then(({ missing }) => new Set(missing), (error) => ({ error }));
+        const response = this.#cluster.send(call, scope).then((settled) => {
+            // Without an idempotency key, a resend finds the deliveries missing that it has ended itself.
+            if (isSet && scope.wasResent)
+                for (const settlement of batch)
+                    settlement.mayBeApplied = true;
+            return { settled };
+        }, (error) => ({ error }));
         const result = await (lane === this.#main ? unlessStalled(response) : response);
         for (const { taken, outcome } of batch)
             if (outcome === this.#renewal)
                 this.#renewing.delete(taken);
-        lane.hasFailed = false;
-        if (result instanceof Set)
-            this.#recordSuccess(batch, started, result);
-        else if (result)
-            this.#recordFailure(lane, batch, result.error);
+        if (result && "error" in result)
+            return this.#recordFailure(lane, batch, result.error);
+        if (result)
+            this.#recordSuccess(batch, started, result.settled);
         else {
             this.#resendSingly(batch);
-            response.then((late) => late instanceof Set && this.#recordLateSuccess(batch, started, late));
+            response.then((late) => "settled" in late && this.#recordLateSuccess(batch, started, late.settled));
         }
+        return false;
     }
-    #recordSuccess(batch, started, missing) {
-        for (const { taken, outcome, mayBeApplied } of batch) {
-            const isMissing = missing.has(taken.job.id);
-            if (outcome === this.#renewal)
+    #recordSuccess(batch, started, settled) {
+        const missing = new Set(settled.missing);
+        const rejected = new Map(settled.rejected?.map(({ index, reason, message }) => [index, new KvdError(reason, message)]));
+        for (const [index, { taken, outcome, mayBeApplied }] of batch.entries()) {
+            const isMissing = missing.has(this.#selection.isSet ? index : taken.job.id);
+            const rejection = rejected.get(index);
+            if (rejection)
+                this.#recordRejection(taken, outcome, rejection);
+            else if (outcome === this.#renewal)
                 this.#recordRenewal(taken, started, isMissing);
             else if (isMissing && outcome.outcome === "ack" && !mayBeApplied)
                 this.#events.onUnsettled(taken, missingError(taken));
         }
+    }
+    /** Leaves a job to its visibility timeout. Only a renewal that was not denied is sent again. */
+    #recordRejection(taken, outcome, error) {
+        const isDue = outcome === this.#renewal && this.#due.delete(taken);
+        if (isDue && error.reason === "denied") {
+            this.#drop(taken);
+            this.#events.onLoss(taken, error, false);
+            return;
+        }
+        this.#events.onUnsettled(taken, error);
+        if (!isDue)
+            return;
+        taken.renewAt = Math.min(performance.now() + WORKER_RETRY_MS, lossTime(taken));
+        this.#checkAt(taken.renewAt);
     }
     #recordRenewal(taken, started, isMissing) {
         // A renewal that succeeds too late does not undo a loss.
@@ -2454,8 +2525,8 @@ class Settler {
         }
     }
     /** Withdraws the outcomes that a stalled batch has applied. The jobs that it has renewed return to the first lane. */
-    #recordLateSuccess(stalled, started, missing) {
-        this.#recordSuccess(stalled, started, missing);
+    #recordLateSuccess(stalled, started, settled) {
+        this.#recordSuccess(stalled, started, settled);
         for (const { taken, outcome } of stalled)
             if (outcome === this.#renewal)
                 taken.hasStalled = false;
@@ -2465,14 +2536,13 @@ class Settler {
                 this.#enqueue(settlement);
         this.#events.onProgress();
     }
-    /** An ID names one delivery, so an outcome can be sent again. */
+    /** An ID names one delivery, so an outcome can be sent again. Returns whether there is something to retry. */
     #recordFailure(lane, batch, error) {
         const isClosed = this.#closed.signal.aborted;
         if (!isClosed && hasReason(error, "invalid") && batch.some(isHiddenRelease)) {
             const finished = batch.filter(({ outcome }) => outcome !== this.#renewal);
             lane.unsent = [...finished.map((settlement) => this.#forPreviousRelease(settlement)), ...lane.unsent];
-            lane.hasFailed = true;
-            return;
+            return true;
         }
         if (isClosed)
             this.#due.clear();
@@ -2493,7 +2563,7 @@ class Settler {
                 this.#events.onUnsettled(taken, error);
         }
         lane.unsent = [...retries, ...lane.unsent];
-        lane.hasFailed = this.#hasWork(lane);
+        return this.#hasWork(lane);
     }
     /** The nodes of 1.5 reject a hidden release. A renewal also keeps a name taken, but costs its job an attempt. */
     #forPreviousRelease(settlement) {
@@ -2566,7 +2636,102 @@ class Isolation {
         return [...this.#settler.held].some(({ job, isAlone, receivedAt }) => (isAlone || job.attempts >= this.#lastAttempt) && now >= receivedAt + this.probationMs);
     }
 }
-// Runs a handler for the messages of a queue. One pop is in flight, which asks for as many jobs as handlers are free.
+// Decides where a worker for a prefix pops next. One search finds shards with jobs, and those take turns with all free
+// handlers. docs/internals/queues.md explains the rules.
+/** When a pop is overdue. A shard that is always slower gets twice its latency. */
+const MIN_PATIENCE_MS = 500;
+/** How often a busy worker searches. Otherwise its queues would seem to have no worker. */
+const PRESENCE_INTERVAL_MS = 5_000;
+/** Follows a search that has found only a shard whose pop is in flight. */
+const SEARCH_PAUSE_MS = 250;
+class Feeds {
+    #find;
+    #onChange;
+    /** The one that has gone longest without a pop comes first. */
+    #inTurn = [];
+    #lastPop;
+    #isSearching = false;
+    #isClosed = false;
+    #cancelNextSearch = () => { };
+    /** find must not throw. */
+    constructor(find, onChange) {
+        this.#find = find;
+        this.#onChange = onChange;
+    }
+    get isReady() {
+        return this.#inTurn.some(({ state }) => state === "ready");
+    }
+    get isPopping() {
+        return this.#inTurn.some(({ state }) => state === "popping");
+    }
+    /** Whether the last pop should give up its handlers to another feed. */
+    get isOverdue() {
+        return this.#lastPop?.isOverdue ?? false;
+    }
+    /** Ends the searches. */
+    close() {
+        this.#isClosed = true;
+        this.#cancelNextSearch();
+    }
+    /** Starts a search, unless one is in flight. Each schedules the next. */
+    async search() {
+        if (this.#isSearching)
+            return;
+        this.#cancelNextSearch();
+        this.#isSearching = true;
+        let found;
+        while (!found && !this.#isClosed)
+            found = await this.#find();
+        this.#isSearching = false;
+        if (!found || this.#isClosed)
+            return;
+        const { shard, source } = found;
+        let feed = this.#inTurn.find((known) => known.shard === shard);
+        if (!feed) {
+            feed = { shard, source, state: "ready", latencyMs: 0 };
+            this.#inTurn.unshift(feed);
+        }
+        if (feed.state !== "popping") {
+            feed.source = source;
+            feed.state = "ready";
+        }
+        const pauseMs = feed.state === "ready" ? PRESENCE_INTERVAL_MS : SEARCH_PAUSE_MS;
+        this.#cancelNextSearch = atTime(performance.now() + pauseMs, () => this.search());
+        this.#onChange();
+    }
+    /** Pops from the feed whose turn it is. One must be ready, and neither function may throw. */
+    async pop(count, send, receive) {
+        const feed = this.#inTurn.find(({ state }) => state === "ready");
+        this.#inTurn = [...this.#inTurn.filter((other) => other !== feed), feed];
+        feed.state = "popping";
+        const pop = { feed, isOverdue: false };
+        this.#lastPop = pop;
+        const started = performance.now();
+        const cancelTimer = atTime(started + Math.max(MIN_PATIENCE_MS, 2 * feed.latencyMs), () => {
+            pop.isOverdue = true;
+            void this.search();
+            this.#onChange();
+        });
+        const batch = await send(feed.source);
+        cancelTimer();
+        if (batch)
+            feed.latencyMs = performance.now() - started;
+        feed.state = batch?.messages.length === count && batch.shard === feed.shard ? "ready" : "empty";
+        receive(batch);
+        void this.search();
+        this.#onChange();
+    }
+    /** Lets the worker return for a suspect that it has given back. The jobs of other shards would make it busy again. */
+    keepTurn() {
+        const feed = this.#lastPop?.feed;
+        if (!feed)
+            return;
+        this.#inTurn = [feed, ...this.#inTurn.filter((other) => other !== feed)];
+        feed.state = "ready";
+    }
+}
+// Runs a handler for the messages of a queue, or of all under a prefix. One pop at a time requests as many jobs as
+// handlers are free.
 /** How long after the grace a stopping worker waits for its last outcomes to be confirmed. */
 const LAST_SETTLE_MS = ATTEMPT_TIMEOUT_MS;
 /** How long a shutdown waits for the aborted handlers of named jobs. */
@@ -2583,8 +2748,14 @@ function hiddenRelease(delayMs) {
 }
 function workerSettings(queue, options) {
     const limits = ["concurrency", "timeout", "grace", "visibility", "maxAttempts", "backoff", "maxBackoff"];
-    checkOptions(options, ["signal", ...limits, "dead", "onError"]);
+    checkOptions(options, ["signal", ...limits, "dead", "asPrefix", "maxInFlight", "onError"]);
     toRoute("queues", queue);
+    const selection = {
+        name: String(queue),
+        isSet: toFlag("asPrefix", options.asPrefix ?? false) ?? false,
+        dead: toFlag("dead", options.dead ?? false),
+        maxInFlight: options.maxInFlight === undefined ? undefined : toMaxInFlight("maxInFlight", options.maxInFlight),
+    };
     const backoffMs = toMs("backoff", options.backoff ?? 1);
     const settings = {
         signal: new Scope(0, options.signal).signal,
@@ -2593,10 +2764,10 @@ function workerSettings(queue, options) {
         graceMs: toMs("grace", options.grace ?? 20),
         visibilityMs: toMs("visibility", options.visibility ?? 30),
         maxAttempts: options.maxAttempts === undefined ? undefined : toCount("maxAttempts", options.maxAttempts),
-        dead: toFlag("dead", options.dead ?? false),
+        selection,
         backoffMs,
         maxBackoffMs: toMs("maxBackoff", options.maxBackoff ?? Math.max(300, backoffMs / 1000)),
-        onError: options.onError ?? ((error, message) => printWorkerError(queue, error, message)),
+        onError: options.onError ?? ((error, message) => printWorkerError(selection, error, message)),
     };
     checkFunction("onError", settings.onError);
     if (settings.concurrency === 0)
@@ -2611,7 +2782,8 @@ function workerSettings(queue, options) {
         throw invalid("the backoff", Infinity, "a finite duration");
     return settings;
 }
-function printWorkerError(queue, error, message) {
+function printWorkerError({ name, isSet }, error, message) {
+    const queue = isSet ? (message?.queue ?? name) : name;
     const id = message && (message.name ?? message.push_id ?? message.id);
     const job = message ? `, job ${JSON.stringify(id)}, attempt ${message.attempts}` : "";
     // The stack of an abort would show only the worker's own code.
@@ -2620,12 +2792,13 @@ function printWorkerError(queue, error, message) {
 }
 class QueueWorker {
     #cluster;
-    #queue;
     #handler;
     #settings;
     #outage;
     #settler;
     #isolation;
+    /** Only for a prefix. */
+    #feeds;
     #stop = new AbortController();
     /** Those of the call of `work`. Timers and signals can lead to the application's callbacks from any other scope. */
     #fences = currentFences();
@@ -2642,27 +2815,34 @@ class QueueWorker {
     constructor(cluster, queue, handler, options) {
         checkCallback("the handler", handler);
         this.#cluster = cluster;
-        this.#queue = queue;
         this.#handler = handler;
         this.#settings = workerSettings(queue, options);
         this.#outage = cluster.newOutageReporter((error) => this.#report(error));
-        this.#settler = new Settler(cluster, this.#settings.visibilityMs, this.#outage, {
+        this.#settler = new Settler(cluster, this.#settings.selection, this.#settings.visibilityMs, this.#outage, {
             onLoss: (taken, error, isMissing) => this.#recordLoss(taken, error, isMissing),
             onUnsettled: ({ job }, error) => this.#report(error, job),
             onPermanentError: (error) => this.#fail(error),
             onProgress: () => this.#wake(),
         });
         this.#isolation = new Isolation(this.#settler, this.#settings.visibilityMs, this.#settings.maxAttempts);
+        const { selection } = this.#settings;
+        const search = () => this.#request(Infinity, (scope) => findSource(cluster, selection, scope));
+        if (selection.isSet)
+            this.#feeds = new Feeds(search, () => this.#wake());
     }
     async run() {
         let cancelShutdown = () => { };
         onAbort(this.#stop.signal, () => {
+            this.#feeds?.close();
             cancelShutdown = this.#beginShutdown();
         });
         const ignoreCaller = onAbort(this.#settings.signal, () => this.#stop.abort());
+        this.#feeds?.search();
         while (!this.#isStopping) {
-            await this.#until(() => this.#isStopping || (this.#freeHandlers > 0 && !this.#settler.isBackedUp));
-            const batch = await this.#pop();
+            await this.#until(() => this.#isStopping || this.#mayPop);
+            if (this.#isStopping)
+                break;
+            const batch = await (this.#feeds ? this.#popInTurn(this.#feeds) : this.#pop(this.#popCount));
             if (batch)
                 await this.#dispatch(batch);
         }
@@ -2679,8 +2859,16 @@ class QueueWorker {
     get #freeHandlers() {
         return this.#settings.concurrency - this.#running - this.#settler.unsentOutcomes;
     }
+    get #mayPop() {
+        return this.#freeHandlers > 0 && !this.#settler.isBackedUp && (this.#feeds?.isReady ?? true);
+    }
+    /** A job that was aborted since the wait has its slot counted twice, until its outcome is sent. */
+    get #popCount() {
+        return Math.max(Math.min(this.#freeHandlers, MAX_BATCH), 1);
+    }
     get #isIdle() {
-        return this.#active.size === 0 && this.#windingDown.size === 0 && !this.#settler.hasOutcomes;
+        const hasRequests = this.#settler.hasOutcomes || this.#feeds?.isPopping;
+        return this.#active.size === 0 && this.#windingDown.size === 0 && !hasRequests;
     }
     /** Only `run` waits, for one condition at a time. */
     async #until(condition) {
@@ -2690,22 +2878,35 @@ class QueueWorker {
             });
         }
     }
-    /** After a stop, it still returns the messages that its request has taken. */
-    async #pop() {
-        if (this.#isStopping)
-            return undefined;
-        const params = {
-            // A job that was aborted since the wait has its slot counted twice, until its outcome is sent.
-            count: Math.max(Math.min(this.#freeHandlers, MAX_BATCH), 1),
-            visibility: formatMs(this.#settings.visibilityMs),
-            max_attempts: this.#settings.maxAttempts,
-            dead: this.#settings.dead,
+    /** Returns no jobs if the pop is overdue and another shard has some. Those that it takes later are released. */
+    async #popInTurn(feeds) {
+        const count = this.#popCount;
+        let result;
+        let hasHandlers = true;
+        const receive = (batch) => {
+            result = { batch };
+            if (batch && !hasHandlers)
+                for (const taken of this.#hold(batch))
+                    this.#settler.finish(taken, releaseOf(taken));
         };
-        const scope = this.#cluster.scope({ signal: this.#stop.signal }, Infinity);
+        feeds.pop(count, (source) => this.#pop(count, source), receive);
+        await this.#until(() => result !== undefined || (feeds.isOverdue && feeds.isReady));
+        hasHandlers = false;
+        return result?.batch;
+    }
+    /** After a stop, it still returns the messages that its request has taken. */
+    #pop(count, source) {
+        const { selection, visibilityMs, maxAttempts } = this.#settings;
+        const params = { count, source, visibility: formatMs(visibilityMs), max_attempts: maxAttempts };
+        return this.#request(selection.isSet ? 0 : Infinity, (scope) => popBatch(this.#cluster, selection, params, scope));
+    }
+    /** Sends a pop or a search. It returns undefined after an error. */
+    async #request(wait, send) {
+        const scope = this.#cluster.scope({ signal: this.#stop.signal }, wait);
         scope.outage = this.#outage;
         scope.outlastsOutages = true;
         try {
-            return await popBatch(this.#cluster, this.#queue, params, scope);
+            return await send(scope);
         }
         catch (error) {
             if (this.#isStopping)
@@ -2713,17 +2914,24 @@ class QueueWorker {
             if (isTransient(error))
                 this.#outage.report(error);
             else
-                this.#fail(error);
+                this.#fail(explainOldNode(error));
             await pause(WORKER_RETRY_MS, this.#stop.signal);
             return undefined;
         }
     }
-    async #dispatch({ queue, messages, isAlone, since }) {
+    #hold(batch) {
+        const checkClock = (taken) => this.#settler.checkClock(taken);
+        const jobs = batch.messages.map((message) => new TakenJob(message, batch, checkClock));
+        this.#settler.hold(jobs, batch.since);
+        return jobs;
+    }
+    async #dispatch(batch) {
         const settler = this.#settler;
-        const checkClock = (taken) => settler.checkClock(taken);
-        const jobs = messages.map((message) => new TakenJob(message, isAlone, checkClock));
+        const { isAlone } = batch;
         const admission = isAlone && !this.#isStopping ? this.#isolation.admit() : "start";
-        settler.hold(queue, jobs, since);
+        const jobs = this.#hold(batch);
+        if (admission === "release")
+            this.#feeds?.keepTurn();
         // If a suspect waited here for the other jobs, a crash of one of them would cost it its last attempt.
         for (const taken of jobs) {
             if (admission === "release")

@@ -225,13 +225,14 @@ export type Message = {
     name?: string;
     /** Why its last attempt has failed. */
     reason?: string;
-    /** Only a dead letter that a worker has taken has it: the queue in which that is settled. */
+    /** Only a worker's job has it: the queue that has delivered it. For a dead letter, that is the companion. */
     queue?: string;
 };
 /** A message as an argument, which needs no value. */
 export type Delivered = Omit<Message, "value">;
 /** A message that `Client.work` renews. Its signal aborts at the time limit, after the grace, or when it is lost. */
 export type Job = Message & {
+    queue: string;
     readonly signal: AbortSignal;
     readonly lost: boolean;
 };
@@ -341,6 +342,7 @@ export type PopOptions = CallOptions & {
     wait?: Duration;
     visibility?: Duration;
     maxAttempts?: number;
+    maxInFlight?: number;
 };
 /** The message keeps the first 1,024 bytes of `reason`. */
 export type NackOptions = CallOptions & {
@@ -366,6 +368,10 @@ export type WorkOptions = {
     maxBackoff?: Duration;
     /** Runs the handler for the queue's dead letters instead of its messages. */
     dead?: boolean;
+    /** Serves all queues whose names begin with the given one. They take turns, and each job has its `queue`. */
+    asPrefix?: boolean;
+    /** Takes a job only while its queue has fewer in flight, with all workers together. By default, there is no limit. */
+    maxInFlight?: number;
     /** Gets the errors that the worker survives. By default, they go to `console.error`. */
     onError?: (error: unknown, message?: Message) => void;
 };

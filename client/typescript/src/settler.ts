@@ -35,7 +35,10 @@ type Settlement = { taken: TakenJob; outcome: Outcome; mayBeApplied?: boolean };
 /** The settlements of one request, and their JSON. */
 type SettleRequest = { batch: Settlement[]; entries: string[] };
 /** `missing` has the IDs of a single queue, or else indexes. Only a queue of a set rejects its own outcomes. */
-type SettleResponse = { missing?: (string | number)[]; rejected?: { index: number; reason: string; message: string }[] };
+type SettleResponse = {
+  missing?: (string | number)[];
+  rejected?: { index: number; reason: string; message: string }[];
+};
 
 class Lane {
   readonly maxSenders: number;
@@ -94,7 +97,13 @@ export class Settler {
   #timerAt = Infinity;
   #cancelTimer = () => {};
 
-  constructor(cluster: Cluster, selection: Selection, visibilityMs: number, outage: OutageReporter, events: SettlerEvents) {
+  constructor(
+    cluster: Cluster,
+    selection: Selection,
+    visibilityMs: number,
+    outage: OutageReporter,
+    events: SettlerEvents,
+  ) {
     this.#selection = selection;
     this.#cluster = cluster;
     this.#visibilityMs = visibilityMs;
@@ -245,7 +254,11 @@ export class Settler {
     for (const settlement of [...renewals, ...lane.unsent]) {
       if (count === lane.maxJobs || length > MAX_BATCH_LENGTH) break;
       const { job, shard } = settlement.taken;
-      const entry = JSON.stringify({ queue: this.#selection.isSet ? job.queue : undefined, id: job.id, ...settlement.outcome });
+      const entry = JSON.stringify({
+        queue: this.#selection.isSet ? job.queue : undefined,
+        id: job.id,
+        ...settlement.outcome,
+      });
       length += entry.length;
       count++;
 
@@ -297,7 +310,9 @@ export class Settler {
 
   #recordSuccess(batch: Settlement[], started: number, settled: SettleResponse): void {
     const missing = new Set(settled.missing);
-    const rejected = new Map(settled.rejected?.map(({ index, reason, message }) => [index, new KvdError(reason, message)]));
+    const rejected = new Map(
+      settled.rejected?.map(({ index, reason, message }) => [index, new KvdError(reason, message)]),
+    );
     for (const [index, { taken, outcome, mayBeApplied }] of batch.entries()) {
       const isMissing = missing.has(this.#selection.isSet ? index : taken.job.id);
       const rejection = rejected.get(index);

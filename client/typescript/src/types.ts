@@ -209,7 +209,12 @@ export type Queues = { queues: (Depth & { queue: string })[]; more: boolean; nex
 /** A message is due after `delay`, or `at` a time. A past time means now. */
 export type Delivery = { priority?: number; delay?: Duration; at?: Date };
 export type PushOptions = CallOptions & Delivery;
-export type PopOptions = CallOptions & { wait?: Duration; visibility?: Duration; maxAttempts?: number; maxInFlight?: number };
+export type PopOptions = CallOptions & {
+  wait?: Duration;
+  visibility?: Duration;
+  maxAttempts?: number;
+  maxInFlight?: number;
+};
 /** The message keeps the first 1,024 bytes of `reason`. */
 export type NackOptions = CallOptions & { delay?: Duration; maxAttempts?: number; reason?: string };
 export type WorkOptions = {

@@ -164,7 +164,12 @@ export function findSource(cluster: Cluster, selection: Selection, scope: Scope)
 
 /** The visibility timeout of the messages has begun at `since` or later. For a single queue, `shard` is 0. */
 export type Batch = { messages: (Message & { queue: string })[]; isAlone: boolean; since: number; shard: number };
-type BatchResponse = { messages: (Message & { alone?: boolean })[]; waited_ms?: number; queue?: string; shard?: number };
+type BatchResponse = {
+  messages: (Message & { alone?: boolean })[];
+  waited_ms?: number;
+  queue?: string;
+  shard?: number;
+};
 
 /**
  * Pops once for a worker, and waits unless that is from a source. If the caller cancels, it returns the messages that

@@ -2,7 +2,17 @@
 // handlers are free.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
-import { checkFunction, checkOptions, formatMs, invalid, toCount, toFlag, toMaxInFlight, toMs, toRoute } from "./arguments.js";
+import {
+  checkFunction,
+  checkOptions,
+  formatMs,
+  invalid,
+  toCount,
+  toFlag,
+  toMaxInFlight,
+  toMs,
+  toRoute,
+} from "./arguments.js";
 import { checkCallback, completeWork, hasWork } from "./callbacks.js";
 import type { Cluster } from "./cluster.js";
 import { ATTEMPT_TIMEOUT_MS } from "./endpoint.js";

@@ -32,7 +32,8 @@ async function start(t: TestContext, options: WorkOptions = {}) {
     const stopped = worker.stop();
     for (const run of handler.runs.values()) run.resolve();
     for (await node.clock.idle(); node.settles.length + node.pops.length > 0; await node.clock.idle()) {
-      for (const request of [...node.settles.splice(0), ...node.pops.splice(0)]) request.reply({}, request.body ? 200 : 204);
+      for (const request of [...node.settles.splice(0), ...node.pops.splice(0)])
+        request.reply({}, request.body ? 200 : 204);
     }
     await stopped;
   };
@@ -143,7 +144,10 @@ describe("feeds", { timeout: 240_000 }, () => {
     (await node.settle()).reply({ rejected: [reject(0, "over_quota")] });
     await find(1);
     assert.deepEqual([node.pops.length, node.settles.length], [1, 0]);
-    assert.deepEqual(worker.errors.map(({ reason }) => reason), ["denied", "over_quota", "not_taken", undefined, "over_quota"]);
+    assert.deepEqual(
+      worker.errors.map(({ reason }) => reason),
+      ["denied", "over_quota", "not_taken", undefined, "over_quota"],
+    );
     await stop();
   });
 
@@ -156,7 +160,10 @@ describe("feeds", { timeout: 240_000 }, () => {
     await node.clock.advance(100);
     (await node.settle()).reply({ missing: [0] });
     await stop();
-    assert.deepEqual(worker.errors.filter(({ reason }) => reason === "not_taken"), []);
+    assert.deepEqual(
+      worker.errors.filter(({ reason }) => reason === "not_taken"),
+      [],
+    );
   });
 
   const unknownRoute = { reason: "not_found", message: "unknown endpoint /v1/queue-sets/t/source: see" };
@@ -178,7 +185,10 @@ describe("feeds", { timeout: 240_000 }, () => {
   test("a limit has a range", async (t) => {
     const node = await startScriptedNode(t);
     for (const maxInFlight of [0, 1001]) {
-      await assert.rejects(node.client.work("q", () => {}, { maxInFlight }), /1 to 1000/);
+      await assert.rejects(
+        node.client.work("q", () => {}, { maxInFlight }),
+        /1 to 1000/,
+      );
       await assert.rejects(node.client.pop("q", { maxInFlight }), /1 to 1000/);
     }
   });
