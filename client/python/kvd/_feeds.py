@@ -27,6 +27,7 @@ class _Feeds:
         self._is_set = is_set
         # The one that has gone longest without a pop comes first.
         self._in_turn = [] if is_set else [_Feed(is_ready=True)]
+        self._kept: _Feed | None = None  # precedes them all
         self._current: _Feed | None = None  # its pop may fill the free handlers
         self._overdue_at = math.inf  # from then on, another feed can have them
         self._search_due = -math.inf if is_set else math.inf
@@ -64,9 +65,10 @@ class _Feeds:
 
     def begin_pop(self, now: float) -> _Feed | None:
         """Returns the feed from which the caller has to pop, if any."""
-        feed = next((feed for feed in self._in_turn if feed.is_ready), None)
+        feed = self._kept or next((feed for feed in self._in_turn if feed.is_ready), None)
         if feed is None or (self._current and now < self._overdue_at):
             return None
+        self._kept = None
         self._in_turn.remove(feed)
         self._in_turn.append(feed)
         feed.is_ready = False
@@ -93,6 +95,5 @@ class _Feeds:
 
     def keep_turn(self, feed: _Feed) -> None:
         """Lets the worker return for a suspect that it has given back. Other shards' jobs would make it busy again."""
-        self._in_turn.remove(feed)
-        self._in_turn.insert(0, feed)
+        self._kept = feed
         feed.is_ready = True

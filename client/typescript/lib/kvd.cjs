@@ -2649,6 +2649,8 @@ class Feeds {
     #onChange;
     /** The one that has gone longest without a pop comes first. */
     #inTurn = [];
+    /** Precedes them all. */
+    #kept;
     #lastPop;
     #isSearching = false;
     #isClosed = false;
@@ -2701,7 +2703,8 @@ class Feeds {
     }
     /** Pops from the feed whose turn it is. One must be ready, and neither function may throw. */
     async pop(count, send, receive) {
-        const feed = this.#inTurn.find(({ state }) => state === "ready");
+        const feed = this.#kept ?? this.#inTurn.find(({ state }) => state === "ready");
+        this.#kept = undefined;
         this.#inTurn = [...this.#inTurn.filter((other) => other !== feed), feed];
         feed.state = "popping";
         const pop = { feed, isOverdue: false };
@@ -2723,11 +2726,9 @@ class Feeds {
     }
     /** Lets the worker return for a suspect that it has given back. The jobs of other shards would make it busy again. */
     keepTurn() {
-        const feed = this.#lastPop?.feed;
-        if (!feed)
-            return;
-        this.#inTurn = [feed, ...this.#inTurn.filter((other) => other !== feed)];
-        feed.state = "ready";
+        this.#kept = this.#lastPop?.feed;
+        if (this.#kept)
+            this.#kept.state = "ready";
     }
 }
 // Runs a handler for the messages of a queue, or of all under a prefix. One pop at a time requests as many jobs as

@@ -20,6 +20,8 @@ export class Feeds {
 
   /** The one that has gone longest without a pop comes first. */
   #inTurn: Feed[] = [];
+  /** Precedes them all. */
+  #kept?: Feed;
   #lastPop?: { feed: Feed; isOverdue: boolean };
   #isSearching = false;
   #isClosed = false;
@@ -81,7 +83,8 @@ export class Feeds {
     send: (source: number) => Promise<Batch | undefined>,
     receive: (batch?: Batch) => void,
   ): Promise<void> {
-    const feed = this.#inTurn.find(({ state }) => state === "ready") as Feed;
+    const feed = this.#kept ?? (this.#inTurn.find(({ state }) => state === "ready") as Feed);
+    this.#kept = undefined;
     this.#inTurn = [...this.#inTurn.filter((other) => other !== feed), feed];
     feed.state = "popping";
     const pop = { feed, isOverdue: false };
@@ -105,9 +108,7 @@ export class Feeds {
 
   /** Lets the worker return for a suspect that it has given back. The jobs of other shards would make it busy again. */
   keepTurn(): void {
-    const feed = this.#lastPop?.feed;
-    if (!feed) return;
-    this.#inTurn = [feed, ...this.#inTurn.filter((other) => other !== feed)];
-    feed.state = "ready";
+    this.#kept = this.#lastPop?.feed;
+    if (this.#kept) this.#kept.state = "ready";
   }
 }
