@@ -53,7 +53,7 @@ func testClientPage(t *testing.T, page, language, want string, runProgram func(t
 
 // TestPythonPage: the client runs the listings of its page, whether it comes from a directory, a git URL or a single file.
 func TestPythonPage(t *testing.T) {
-	const want = "hello\nTrue\nTrue\nput seats/{gala}/12a alice False\nput !\n"
+	const want = "hello\nTrue\nTrue\nput seats/{gala}/12a alice False\nwebhooks/{acme} paid\nput !\n"
 	testClientPage(t, "python", "python", want, func(t *testing.T, dir, install, program string) string {
 		run(t, dir, debianPython, "-m", "venv", "--system-site-packages", "--without-pip", ".")
 		t.Setenv("PATH", filepath.Join(dir, "bin")+string(os.PathListSeparator)+os.Getenv("PATH"))
@@ -66,7 +66,7 @@ func TestPythonPage(t *testing.T) {
 
 // TestTypeScriptPage: the client runs the listings of its page, whether it comes from a directory, a git URL or a single file.
 func TestTypeScriptPage(t *testing.T) {
-	const want = "hello\ntrue\ntrue\nput seats/{gala}/12a alice undefined\n"
+	const want = "hello\ntrue\ntrue\nput seats/{gala}/12a alice undefined\nwebhooks/{acme} paid\n"
 	testClientPage(t, "typescript", "ts", want, func(t *testing.T, dir, install, program string) string {
 		run(t, dir, "sh", "-c", install)
 		if strings.HasSuffix(install, "> kvd.ts") {

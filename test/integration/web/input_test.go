@@ -355,7 +355,7 @@ func TestInputWithLaterEffects(t *testing.T) {
 	want(http.MethodPost, "queue-sets/se/pop?count=1&worker=fourth:4", "", http.StatusOK)
 	var taken struct{ Messages []struct{ ID, Worker string } }
 	call(t, http.MethodGet, f.addr, "/v1/queues/set/taken", "").decodeInto(t, &taken)
-	renewal := fmt.Sprintf(`{"jobs":[{"queue":"set","id":%q,"outcome":"renew"}]}`, taken.Messages[0].ID)
+	renewal := fmt.Sprintf(`{"jobs":[{"queue":"set","id":%q,"outcome":"renew","visibility":"1h"}]}`, taken.Messages[0].ID)
 	want(http.MethodPost, "queue-sets/se/settle?worker=fifth:5", renewal, http.StatusOK)
 	if renewed := f.do(http.MethodGet, "queues/set/taken", "", "messages"); taken.Messages[0].Worker != "fourth:4" || !strings.Contains(renewed, "fifth:5") {
 		t.Errorf("got %+v and then %s, want the worker of the pop and then that of the settle", taken, renewed)
