@@ -53,7 +53,7 @@ func newQueueWork(a *cli.App) *cobra.Command {
 			"  75     it is postponed by --snooze, without using up an attempt\n" +
 			"  65     it becomes a dead letter\n" +
 			"  other  it is retried after --backoff; the status and the end of COMMAND's stderr are the reason\n\n" +
-			"With --prefix, kvctl serves all queues whose names begin with PREFIX, including later ones. They take turns, and KVD_QUEUE_NAME\n" +
+			"With --prefix, it serves all queues whose names begin with PREFIX, including later ones. They take turns, and KVD_QUEUE_NAME\n" +
 			"says which one a job is from. --concurrency applies to all together, and --max-in-flight to each.\n\n" +
 			commandInputHelp + "\n\n" +
 			"COMMAND has no terminal, and must leave the ack to kvctl. It and its descendants receive SIGTERM if it exceeds --time-limit,\n" +
