@@ -179,10 +179,11 @@ func (t *interpreter) newHeader() *etcdpb.ResponseHeader {
 }
 
 func (t *interpreter) evaluate(req *etcdpb.TxnRequest) (*etcdpb.TxnResponse, error) {
-	if err := t.chooseBranches(req); err != nil {
+	chosen, err := t.chooseBranches(req)
+	if err != nil {
 		return nil, err
 	}
-	if err := t.readOperationsAhead(req); err != nil {
+	if err := t.readOperationsAhead(chosen); err != nil {
 		return nil, err
 	}
 	return t.evaluateTxn(req)

@@ -8,9 +8,9 @@ import (
 	"github.com/kvd-io/kvd/proto/etcdpb"
 )
 
-// As in etcd, the comparisons of a nested transaction do not see the writes of the outer one. So the interpreter can read in two steps,
-// however many operations there are and however deeply they are nested: first for all comparisons, and then for the operations in the
-// branches that these choose.
+// As in etcd, the comparisons of a nested transaction do not see the writes of the outer one. So however many operations there are, the
+// interpreter reads once for the comparisons of each level of nesting, and once for the operations in the branches that these choose.
+// It reads nothing for the other branches, whose ranges could be of any size.
 
 // keyRead is what a comparison or an operation reads: one key, or a range if it has an end.
 type keyRead struct {
@@ -44,36 +44,49 @@ func (s Keyspace) addRead(ahead *client.ReadAhead, r keyRead) {
 	ahead.Range(from, to, r.needsValues, 0 /* limit */)
 }
 
-// forEachTxn visits a transaction, and then those that are nested in its operations. visit returns the operations to look at.
-func forEachTxn(req *etcdpb.TxnRequest, visit func(*etcdpb.TxnRequest) []*etcdpb.RequestOp) {
-	for _, op := range visit(req) {
-		if nested := op.GetRequestTxn(); nested != nil {
-			forEachTxn(nested, visit)
-		}
-	}
-}
-
-// chooseBranches evaluates the comparisons of a transaction, and of those that are nested in the chosen branches.
-func (t *interpreter) chooseBranches(req *etcdpb.TxnRequest) error {
+// chooseBranches evaluates the comparisons of some transactions, and then of the ones that are nested in the chosen branches. It returns
+// the operations of all chosen branches.
+func (t *interpreter) chooseBranches(txns ...*etcdpb.TxnRequest) (chosen []*etcdpb.RequestOp, _ error) {
 	ahead := t.client.Internal().ReadAhead(t.snapshotReader)
-	forEachTxn(req, func(txn *etcdpb.TxnRequest) []*etcdpb.RequestOp {
+	for _, txn := range txns {
 		for _, c := range txn.Compare {
 			t.server.keyspace.addRead(ahead, readOfCompare(c))
 		}
-		return slices.Concat(txn.Success, txn.Failure)
-	})
+	}
 	response := responseOf(t.ctx)
-	err := response.ReadAhead(response.copies, ahead)
+	if err := response.ReadAhead(response.copies, ahead); err != nil {
+		return nil, err
+	}
 
-	forEachTxn(req, func(txn *etcdpb.TxnRequest) []*etcdpb.RequestOp {
-		holds := err == nil
-		for i := 0; holds && i < len(txn.Compare); i++ {
-			holds, err = t.evaluateCompare(txn.Compare[i])
+	var nested []*etcdpb.TxnRequest
+	for _, txn := range txns {
+		holds, err := t.evaluateCompares(txn.Compare)
+		if err != nil {
+			return nil, err
 		}
 		t.succeeded[txn] = holds
-		return t.branchOf(txn)
-	})
-	return err
+		for _, op := range t.branchOf(txn) {
+			chosen = append(chosen, op)
+			if inner := op.GetRequestTxn(); inner != nil {
+				nested = append(nested, inner)
+			}
+		}
+	}
+	if len(nested) == 0 {
+		return chosen, nil
+	}
+	deeper, err := t.chooseBranches(nested...)
+	return append(chosen, deeper...), err
+}
+
+// evaluateCompares reports whether all comparisons hold.
+func (t *interpreter) evaluateCompares(compares []*etcdpb.Compare) (bool, error) {
+	for _, c := range compares {
+		if holds, err := t.evaluateCompare(c); err != nil || !holds {
+			return false, err
+		}
+	}
+	return true, nil
 }
 
 // branchOf returns the operations that chooseBranches has chosen.
@@ -84,8 +97,8 @@ func (t *interpreter) branchOf(txn *etcdpb.TxnRequest) []*etcdpb.RequestOp {
 	return txn.Failure
 }
 
-// readOperationsAhead fetches the keys of the operations in the chosen branches.
-func (t *interpreter) readOperationsAhead(req *etcdpb.TxnRequest) error {
+// readOperationsAhead fetches the keys of the operations.
+func (t *interpreter) readOperationsAhead(ops []*etcdpb.RequestOp) error {
 	reads := make(map[*client.Tx]*client.ReadAhead)
 	add := func(tx *client.Tx, r keyRead) {
 		if reads[tx] == nil {
@@ -94,23 +107,20 @@ func (t *interpreter) readOperationsAhead(req *etcdpb.TxnRequest) error {
 		t.server.keyspace.addRead(reads[tx], r)
 	}
 
-	forEachTxn(req, func(txn *etcdpb.TxnRequest) []*etcdpb.RequestOp {
-		for _, op := range t.branchOf(txn) {
-			switch o := op.Request.(type) {
-			case *etcdpb.RequestOp_RequestPut:
-				add(t.snapshotReader, readOfPut(o.RequestPut))
-			case *etcdpb.RequestOp_RequestDeleteRange:
-				add(t.snapshotReader, readOfDelete(o.RequestDeleteRange))
-			case *etcdpb.RequestOp_RequestRange:
-				if revision := o.RequestRange.Revision; revision <= 0 {
-					add(t.snapshotReader, readOfRange(o.RequestRange))
-				} else if t.stateBefore.checkReadable(revision) == nil {
-					add(t.readerAt(revision), readOfRange(o.RequestRange))
-				}
+	for _, op := range ops {
+		switch o := op.Request.(type) {
+		case *etcdpb.RequestOp_RequestPut:
+			add(t.snapshotReader, readOfPut(o.RequestPut))
+		case *etcdpb.RequestOp_RequestDeleteRange:
+			add(t.snapshotReader, readOfDelete(o.RequestDeleteRange))
+		case *etcdpb.RequestOp_RequestRange:
+			if revision := o.RequestRange.Revision; revision <= 0 {
+				add(t.snapshotReader, readOfRange(o.RequestRange))
+			} else if t.stateBefore.checkReadable(revision) == nil {
+				add(t.readerAt(revision), readOfRange(o.RequestRange))
 			}
 		}
-		return t.branchOf(txn)
-	})
+	}
 	response := responseOf(t.ctx)
 	return response.ReadAhead(response.copies, slices.Collect(maps.Values(reads))...)
 }

@@ -11,22 +11,7 @@ import (
 // setStoredLeaseIDs translates the lease IDs in a transaction to kvd lease IDs, in place. The ID of a missing lease is
 // left unchanged, so a put that uses it is rejected when it executes.
 func (s *Server) setStoredLeaseIDs(ctx context.Context, c *client.Client, req *etcdpb.TxnRequest) error {
-	var ids []*int64
-	forEachTxn(req, func(txn *etcdpb.TxnRequest) []*etcdpb.RequestOp {
-		for _, compare := range txn.Compare {
-			if l, ok := compare.TargetUnion.(*etcdpb.Compare_Lease); ok && s.keyspace.needsTranslation(l.Lease) {
-				ids = append(ids, &l.Lease)
-			}
-		}
-		ops := slices.Concat(txn.Success, txn.Failure)
-		for _, op := range ops {
-			if put := op.GetRequestPut(); s.keyspace.needsTranslation(put.GetLease()) {
-				ids = append(ids, &put.Lease)
-			}
-		}
-		return ops
-	})
-
+	ids := s.leaseIDsToTranslate(req)
 	records, err := s.readLeaseRecords(ctx, c, chosenToStoredPrefix, ids)
 	if err != nil {
 		return err
@@ -41,6 +26,23 @@ func (s *Server) setStoredLeaseIDs(ctx context.Context, c *client.Client, req *e
 		}
 	}
 	return nil
+}
+
+// leaseIDsToTranslate returns the fields with lease IDs that a client has chosen, in both branches and at any depth.
+func (s *Server) leaseIDsToTranslate(req *etcdpb.TxnRequest) (ids []*int64) {
+	for _, compare := range req.Compare {
+		if l, ok := compare.TargetUnion.(*etcdpb.Compare_Lease); ok && s.keyspace.needsTranslation(l.Lease) {
+			ids = append(ids, &l.Lease)
+		}
+	}
+	for _, op := range slices.Concat(req.Success, req.Failure) {
+		if nested := op.GetRequestTxn(); nested != nil {
+			ids = append(ids, s.leaseIDsToTranslate(nested)...)
+		} else if put := op.GetRequestPut(); s.keyspace.needsTranslation(put.GetLease()) {
+			ids = append(ids, &put.Lease)
+		}
+	}
+	return ids
 }
 
 // keyValuesInResponse returns all versions of keys in a response.

@@ -191,7 +191,8 @@ func TestDroppedResponseReleasesMemory(t *testing.T) {
 func TestReadAheadWaitsForMemory(t *testing.T) {
 	t.Parallel()
 	n := Start(t, Options{})
-	unused := new(etcdpb.TxnRequest)
+	// The first comparison fails, so the others are not evaluated.
+	unused := &etcdpb.TxnRequest{Compare: []*etcdpb.Compare{{Key: []byte("0"), Target: etcdpb.Compare_VALUE}}}
 	for _, key := range []string{"a", "b", "c"} {
 		n.put(t, key, strings.Repeat("v", 200_000))
 		unused.Compare = append(unused.Compare, &etcdpb.Compare{Key: []byte(key), Target: etcdpb.Compare_VALUE})
@@ -200,7 +201,7 @@ func TestReadAheadWaitsForMemory(t *testing.T) {
 	release := pressure.Exhaust(t, n.Kvd.Memory(), memory.GatewayResponses)
 	done := make(chan error, 1)
 	go func() {
-		_, err := n.KV.Txn(t.Context(), &etcdpb.TxnRequest{Failure: []*etcdpb.RequestOp{opTxn(unused)}})
+		_, err := n.KV.Txn(t.Context(), unused)
 		done <- err
 	}()
 	pressure.AwaitWaiter(t, n.Kvd.Memory())

@@ -76,6 +76,10 @@ func measureEtcd(l *itemLab) {
 		return errors.Join(err, errorOf(e.KV.Put(ctx, &etcdpb.PutRequest{Key: []byte(key), Lease: leaseOf(key)})))
 	})
 	l.row("etcd Range with chosen lease IDs", list)
+	l.summary("etcd Txn with a range in the other branch", l.all(func() error {
+		nested := &etcdpb.TxnRequest{Compare: []*etcdpb.Compare{{Key: start, RangeEnd: end, Target: etcdpb.Compare_VALUE}}}
+		return errorOf(e.KV.Txn(ctx, &etcdpb.TxnRequest{Failure: []*etcdpb.RequestOp{{Request: &etcdpb.RequestOp_RequestTxn{RequestTxn: nested}}}}))
+	}))
 	l.row("etcd Txn with chosen lease IDs", txn(maxForeignOps, func(key string) *etcdpb.RequestOp {
 		op := put(key)
 		op.GetRequestPut().Lease = leaseOf(key)
