@@ -201,7 +201,7 @@ func TestReadAheadWaitsForMemory(t *testing.T) {
 	release := pressure.Exhaust(t, n.Kvd.Memory(), memory.GatewayResponses)
 	done := make(chan error, 1)
 	go func() {
-		_, err := n.KV.Txn(t.Context(), unused)
+		_, err := n.KV.Txn(t.Context(), &etcdpb.TxnRequest{Success: []*etcdpb.RequestOp{opTxn(unused)}})
 		done <- err
 	}()
 	pressure.AwaitWaiter(t, n.Kvd.Memory())
