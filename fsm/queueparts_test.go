@@ -59,10 +59,34 @@ func TestTakeLimit(t *testing.T) {
 	m.wantTaken(parts, 0)
 
 	m.clockMs = 6001
-	m.wantOutcome(expireCommand(jobs.Key(queue.Timers, queue.OwnBucket(queue.Position(0, 1, 1)+".1"))), OK)
+	ended := []string{queue.OwnBucket(queue.Position(0, 1, 1) + ".1")}
+	m.wantOutcome(expireCommand(jobs.Key(queue.Timers, ended[0])), OK)
 	m.crash()
+	single.GetTake().EndedBuckets = ended
+	parts.GetTake().Parts[0].EndedBuckets = ended
 	m.wantTaken(single, 0)
 	m.wantTaken(parts, 1)
+}
+
+// TestTakeLimitAllowsForRenewals: a take that passes over a message that has timed out leaves it a slot, because a renewal can revive it.
+func TestTakeLimitAllowsForRenewals(t *testing.T) {
+	m := newMachineWithQueues(t, 10, "job", jobs)
+	take := takePartsCommand(2, jobs)
+	take.GetTake().MaxInFlight = 3
+	m.wantTaken(take, 2)
+
+	m.clockMs = 6001
+	ended := []string{queue.OwnBucket(queue.Position(0, 1, 1) + ".1"), queue.OwnBucket(queue.Position(0, 1, 2) + ".1")}
+	for _, bucket := range ended {
+		m.wantOutcome(expireCommand(jobs.Key(queue.Timers, bucket)), OK)
+	}
+	part := take.GetTake().Parts[0]
+	part.Count = 10
+	part.EndedBuckets = ended[:1]
+	m.wantTaken(take, 2)
+	m.wantTaken(take, 0)
+	part.EndedBuckets = ended
+	m.wantTaken(take, 1)
 }
 
 // TestTakePartsPassOverQueues: a paused or locked queue holds up no other, and no message overtakes a prepared push.

@@ -79,7 +79,7 @@ func (q *Queue) findAvailable(ctx context.Context, count int) ([]queue.Message, 
 	if err != nil {
 		return nil, err
 	}
-	found, err := q.prefix.Available(read, expired, count)
+	found, err := q.prefix.Available(read, expired, count, 0 /* maxInFlight */)
 
 	_, end := q.prefix.Range(queue.Taken)
 	for from := q.prefix.Key(queue.Taken, queue.Delayed); len(found) == 0 && err == nil; {

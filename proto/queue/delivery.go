@@ -23,8 +23,6 @@ const (
 	// isolatedAfter is the number of attempts after which an expired message is isolated, however many it has left. Otherwise a
 	// message that always crashes its consumer could keep the others of its take from ever finishing.
 	isolatedAfter = 4
-	// spareTimers is how many keys CountInFlight reads beyond its limit, because some may not be running timers.
-	spareTimers = 4
 )
 
 // PauseKey returns the key that exists while the queue is paused.
@@ -34,27 +32,6 @@ func (p Prefix) PauseKey() string { return p.Key(Timers, pauseBucket) }
 func (p Prefix) IsPaused(get Getter) (bool, error) {
 	e, err := get(p.PauseKey())
 	return e.Key != "" && e.Lease == 0, err
-}
-
-// CountInFlight counts the running visibility timeouts of the queue, up to limit. It reads no message, and no timer of a delayed one. A
-// delivery that has timed out has no timer.
-func (p Prefix) CountInFlight(read Reader, limit int) (count int, _ error) {
-	for from, to := p.Key(Timers, ""), p.Key(Timers, Delayed); from < to && count < limit; {
-		page, more, err := read(from, to, limit-count+spareTimers, false /* withValues */)
-		if err != nil {
-			return 0, err
-		}
-		for _, e := range page {
-			if e.Lease != 0 && isHex(e.Key[len(p)+len(Timers):]) {
-				count++
-			}
-		}
-		if !more || len(page) == 0 {
-			break
-		}
-		from = p.After(page[len(page)-1].Key)
-	}
-	return min(count, limit), nil
 }
 
 // ChecksumOf returns what a delivery adds to the checksum of a take from many queues, given its timer. The sum tells the take's messages

@@ -54,7 +54,7 @@ func TestCountInFlightIsBounded(t *testing.T) {
 		keysRead += limit
 		return slices.Repeat([]Entry{{Key: p.Key(Timers, "7f"), Lease: 1}}, limit), true, nil
 	}
-	if got, err := p.CountInFlight(read, 5); got != 5 || err != nil || keysRead > 5+spareTimers {
-		t.Errorf("got %d and %v after %d keys, want 5 after at most %d", got, err, keysRead, 5+spareTimers)
+	if got, err := p.CountInFlight(read, 5); got != 5 || err != nil || keysRead > 5+spareKeys {
+		t.Errorf("got %d and %v after %d keys, want 5 after at most %d", got, err, keysRead, 5+spareKeys)
 	}
 }

@@ -61,6 +61,14 @@ func (q *Queue) takableBuckets() []string {
 	return q.queues.withoutLocked(q.prefix, slices.Collect(maps.Keys(q.expired.byName)))
 }
 
+// countExpired counts the messages in the takable buckets.
+func (q *Queue) countExpired() (count int) {
+	for _, bucket := range q.takableBuckets() {
+		count += q.expired.byName[bucket].count
+	}
+	return count
+}
+
 // withoutLocked removes the buckets that a prepared transaction writes. It may be an ack that stays in doubt for a long time.
 func (qs *Queues) withoutLocked(prefix queue.Prefix, buckets []string) []string {
 	isLocked := func(part string) bool {

@@ -222,6 +222,30 @@ func TestLockedQueueIsRetried(t *testing.T) {
 	})
 }
 
+// TestLockedSlotIsRetried: a message that has timed out keeps its slot under a limit while a transaction locks it, and wakes a consumer
+// once that aborts.
+func TestLockedSlotIsRetried(t *testing.T) {
+	withQueue(t, func(t *testing.T, r *testReplica, q *Queue) {
+		s := q.queues.OpenSet(Consumer{Selector: queue.Selector{Only: jobs}, MaxInFlight: 1, Permissions: new(countingPermissions)})
+		defer s.Close()
+		r.push(t, 0)
+		r.push(t, 1)
+		wantTake(t, q, "0")
+		r.locked.Store(true)
+		r.expireDelivery(t, 0)
+		if found, err := q.HasMessages(t.Context(), 1); found || err != nil {
+			t.Errorf("got %v and %v, want no message for a take", found, err)
+		}
+		woken := startSetWaiters(t.Context(), t, s, 1)
+		time.Sleep(time.Minute)
+		wantWoken(t, woken, 0)
+
+		r.locked.Store(false)
+		time.Sleep(roundLength)
+		wantWoken(t, woken, 1)
+	})
+}
+
 // TestUnusedSetsAreDropped: sets that no consumer uses are bounded in number and in time, and leave nothing behind.
 func TestUnusedSetsAreDropped(t *testing.T) {
 	withQueue(t, func(t *testing.T, r *testReplica, q *Queue) {

@@ -154,11 +154,15 @@ func (q *Queue) inspect(ctx context.Context, wanted, maxInFlight int) (o offer, 
 		return o, err
 	}
 	o.deadline = q.nextDeadline()
-	if q.waiting.paused || capacity <= reserved { // a resume, or the end of a delivery or of a reservation, adds it again
+	if q.waiting.paused { // a resume adds it again
+		return o, nil
+	}
+	// A locked message that has timed out may have the last slot under the limit.
+	o.isLocked = len(q.expired.byName) > len(q.takableBuckets()) || len(q.next.ready) > len(q.promotable())
+	if capacity <= reserved { // the end of a delivery or of a reservation adds it again
 		return o, nil
 	}
 
-	o.isLocked = len(q.expired.byName) > len(q.takableBuckets()) || len(q.next.ready) > len(q.promotable())
 	if available > reserved && q.queues.hasConflict(fsm.QueueAccess(q.prefix, "" /* part */, true /* write */)) {
 		count := min(available, reserved+wanted, queue.MaxBatch)
 		take := &logpb.Take{Prefix: []byte(q.prefix), Count: uint32(count), EndedBuckets: q.chooseBuckets(0 /* skip */, count), UpdateNames: true}

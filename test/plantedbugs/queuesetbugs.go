@@ -7,9 +7,19 @@ func takeRuleTest(name, wantMessage string) testRun {
 // queueSetBugs are bugs in consuming the queues under a prefix, and in the limit on the messages in flight.
 var queueSetBugs = []bug{
 	{"take-exceeds-limit", "A take below the limit delivers all the messages that it has requested.",
-		takeRuleTest("TestTakeLimit", "messages, want"), []edit{{"fsm", `
-			- count = min(count, limit-inFlight)
-			+ if !BUG { count = min(count, limit-inFlight) }`}}},
+		takeRuleTest("TestTakeLimit", "messages, want"), []edit{{"proto/queue", `
+			- s.Limit = min(count, capacity)
+			+ if !BUG { s.Limit = min(count, capacity) }`}}},
+	{"renewal-exceeds-limit", "A take gives the slot of a job that has timed out to another, so a late renewal exceeds the limit.",
+		takeRuleTest("TestTakeLimitAllowsForRenewals", "messages, want"), []edit{{"proto/queue", `
+			- if taken < limit || expired == 0 {
+			+ if BUG { inFlight, err := p.CountInFlight(read, limit); return limit - inFlight, err }
+			+ if taken < limit || expired == 0 {`}}},
+	{"locked-slot-forgotten", "A queue stays idle after the abort of a transaction that has locked the job with its last slot.",
+		queueRuleTest("TestLockedSlotIsRetried", "were woken"), []edit{{"shard/queues", `
+			- o.deadline = q.nextDeadline()
+			+ o.deadline = q.nextDeadline()
+			+ if BUG && capacity <= reserved { return o, nil }`}}},
 	{"part-ignores-intent", "A take from many queues overtakes a prepared push, and moves a message that a transaction has locked.",
 		takeRuleTest("TestTakePartsPassOverQueues", "got the outcome"), []edit{{"fsm", `
 			- if hasConflict(accesses...) {

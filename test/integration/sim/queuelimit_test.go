@@ -56,6 +56,30 @@ func TestMaxInFlightHolds(t *testing.T) {
 	}
 }
 
+// TestMaxInFlightAfterLateRenewal: jobs that have timed out do not block their queue, and the late renewal of one that a take has passed
+// over does not exceed the limit.
+func TestMaxInFlightAfterLateRenewal(t *testing.T) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, _ *Cluster, cl *client.Client, _ *client.Map) {
+		ctx := t.Context()
+		q := concurrency.NewQueue(cl, "jobs", concurrency.MaxInFlight(2), concurrency.MaxAttempts(3), concurrency.Visibility(time.Second))
+		pushEach(t, cl, 5, "", q.Name())
+		first, err := q.TryPopMany(ctx, 10)
+		noError(t, err)
+		noError(t, q.Nack(ctx, first[1].ID))
+		suspect, err := q.TryPop(ctx) // it will not share its last attempt's take
+		noError(t, err)
+		time.Sleep(3 * time.Second)
+
+		got, err := q.TryPopMany(ctx, 10)
+		noError(t, err)
+		noError(t, q.Renew(ctx, suspect.ID))
+		if len(got) != 1 || got[0].PushID() != first[0].PushID() {
+			t.Errorf("got the jobs %+v next to the renewed one, want only the other that has timed out", got)
+		}
+		wantQueueDepth(t, q, concurrency.Depth{Waiting: 3, Taken: 2})
+	})
+}
+
 // TestMaxInFlightWakes: a queue at its limit causes no takes, and wakes a worker however a delivery ends, even if a consumer without a
 // limit has that.
 func TestMaxInFlightWakes(t *testing.T) {
