@@ -17,8 +17,9 @@ import (
 const (
 	workerPrefixes = "worker-prefixes"
 
-	pathQueueAtLimit  = "queue runs as many jobs as its limit allows"
-	pathTenantsServed = "all queues under a prefix drained"
+	pathQueueAtLimit    = "queue runs as many jobs as its limit allows"
+	pathTenantsServed   = "all queues under a prefix drained"
+	pathTenantsOverHTTP = "jobs under a prefix settled over HTTP"
 
 	tenantsPerRound = 5
 	floodJobs       = 30
@@ -30,8 +31,11 @@ var _ = registerFeatures(feature{
 	name:    workerPrefixes,
 	percent: 25,
 	uses:    history.LeaseMemory,
-	paths:   []string{pathQueueAtLimit, pathTenantsServed},
-	start:   workRounds(workerPrefixes, (*workRound).playTenants),
+	paths:   []string{pathQueueAtLimit, pathTenantsServed, pathTenantsOverHTTP},
+	start: func(s *swarm) {
+		s.cluster.ClientHost(keyedHost)
+		workRounds(workerPrefixes, (*workRound).playTenants)(s)
+	},
 })
 
 // tenantRound has a queue for each tenant. Each is in a slot of its own, so other rounds have other shards.
@@ -57,6 +61,7 @@ type tenantQueue struct {
 	limitedRuns  map[context.Context]string // the values that workers with the limit are running
 	waitingSince time.Time                  // for its next turn
 	isPaused     bool
+	isUnlimited  bool // it has a worker without the limit
 }
 
 // playTenants floods one queue under a prefix, pauses another now and then, and probes all but the first. It checks three rules:
@@ -106,17 +111,23 @@ func newTenantRound(r *workRound) *tenantRound {
 	return t
 }
 
-// startWorkers starts two workers for the prefix, and perhaps one with the limit for the flood. One queue also gets a worker as release 1.5
-// has them.
+// startWorkers starts two workers for the prefix, perhaps a third over HTTP, and perhaps one with the limit for the flood. One queue also
+// gets a worker as release 1.5 has them.
 func (t *tenantRound) startWorkers(workers *routines) {
 	opts := []concurrency.QueueOption{concurrency.Visibility(t.visibility), concurrency.MaxInFlight(t.limit)}
 	sources := []workSource{concurrency.NewQueueSet(t.client, t.name+"/", opts...), concurrency.NewQueueSet(t.client, t.name+"/", opts...)}
 	if t.rng.IntN(2) == 0 {
 		sources = append(sources, concurrency.NewQueue(t.client, t.flooded.Name(), opts...))
 	}
+	if t.rng.IntN(2) == 0 {
+		workers.run(httpTenantWorker{round: t, rng: randomStream(t.rng.Uint64())}.run)
+	}
 
 	startUnlimited := func(tenants ...*tenantQueue) {
 		for _, tenant := range tenants {
+			t.mu.Lock()
+			tenant.isUnlimited = true
+			t.mu.Unlock()
 			workers.run(func(ctx context.Context) {
 				t.work(ctx, tenant.Queue, t.handler(false /* isLimited */), concurrency.Grace(0))
 			})
@@ -178,8 +189,8 @@ func (t *tenantRound) tenantOf(m concurrency.Message) *tenantQueue {
 	return nil
 }
 
-// checkLimit counts only the runs that have certainly been in flight since their take: an abort ends a delivery, and a renewal can revive
-// one that has timed out. No timer of a job expires within a visibility timeout of its push. The caller holds mu.
+// checkLimit counts only the runs that have certainly been in flight since their take: an abort ends a delivery, and a handler can outlive
+// its timer. No timer of a job expires within a visibility timeout of its push. The caller holds mu.
 func (t *tenantRound) checkLimit(tenant *tenantQueue) {
 	var inFlight []string
 	for jobCtx, value := range tenant.limitedRuns {
@@ -192,6 +203,16 @@ func (t *tenantRound) checkLimit(tenant *tenantQueue) {
 	}
 	if len(inFlight) == t.limit && t.limit > 1 {
 		t.swarm.reached(pathQueueAtLimit)
+	}
+}
+
+// checkTaken checks that no renewal could exceed the limit of the flooded queue, unless it has a worker without one.
+func (t *tenantRound) checkTaken() {
+	depth, _ := t.depth(t.flooded.Queue) // it is empty after an error
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if int(depth.Taken) > t.limit && !t.flooded.isUnlimited {
+		t.violation("%s exceeds its limit of %d: got %+v", t.flooded.Name(), t.limit, depth)
 	}
 }
 
@@ -244,6 +265,7 @@ func (t *tenantRound) probe(ctx context.Context) (mayBePaused bool) {
 	isPaused := false
 	for i := 0; i < tenantProbes && sleepFor(ctx, t.interval); i++ {
 		t.checkWaits()
+		t.checkTaken()
 		if t.rng.IntN(4) == 0 {
 			isPaused = !isPaused
 			setPaused(isPaused)
