@@ -37,8 +37,8 @@ func run(ctx context.Context, endpoint, order string, worker bool, out io.Writer
 	defer func() { _ = c.Close() }()
 
 	if worker {
-		fmt.Fprintln(out, "shipping orders until Ctrl-C; try: kvctl get '{shop}/orders/"+order+"'")
-		return ship(ctx, c, concurrency.NewQueue(c, "{shop}/shipping"))
+		fmt.Fprintln(out, "shipping orders until Ctrl-C; try: kvctl get 'orders/"+order+"'")
+		return ship(ctx, c, concurrency.NewQueue(c, "shipping"))
 	}
 
 	session, err := concurrency.NewSession(c)
@@ -59,13 +59,13 @@ func run(ctx context.Context, endpoint, order string, worker bool, out io.Writer
 }
 
 func checkout(ctx context.Context, c *client.Client, session *concurrency.Session, order string) error {
-	shipping := concurrency.NewQueue(c, "{shop}/shipping")
-	return session.Mutex("{shop}/carts/alice").Do(ctx, func(ctx context.Context, _ uint64) error {
+	shipping := concurrency.NewQueue(c, "shipping")
+	return session.Mutex("carts/alice").Do(ctx, func(ctx context.Context, _ uint64) error {
 		_, err := c.Transact(ctx, func(tx *client.Tx) error { // commits only while the lock is held
 			return errors.Join(
-				tx.Increment("{shop}/stock/tea", -1, client.Min(0)), // a counter with a floor
-				tx.Put("{shop}/orders/"+order, []byte("1 tea")),     // state
-				shipping.PushTx(tx, []byte(order)),                  // a job
+				tx.Increment("stock/tea", -1, client.Min(0)), // a counter with a floor
+				tx.Put("orders/"+order, []byte("1 tea")),     // state
+				shipping.PushTx(tx, []byte(order)),           // a job
 			)
 		})
 		return err
@@ -75,7 +75,7 @@ func checkout(ctx context.Context, c *client.Client, session *concurrency.Sessio
 func ship(ctx context.Context, c *client.Client, jobs *concurrency.Queue) error {
 	return jobs.Work(ctx, func(ctx context.Context, job concurrency.Message) error {
 		_, err := c.Transact(ctx, func(tx *client.Tx) error {
-			return errors.Join(tx.Put("{shop}/orders/"+string(job.Value), []byte("shipped")), jobs.AckTx(tx, job.ID))
+			return errors.Join(tx.Put("orders/"+string(job.Value), []byte("shipped")), jobs.AckTx(tx, job.ID))
 		})
 		return err
 	}, concurrency.Concurrency(20))

@@ -25,7 +25,7 @@ func TestCheckout(t *testing.T) {
 	}
 	cluster := kvdtest.Start(t, kvdtest.Shards(4))
 	ctx, c := t.Context(), cluster.Client()
-	_, err := c.Put(ctx, "{shop}/stock/tea", []byte("1"))
+	_, err := c.Put(ctx, "stock/tea", []byte("1"))
 	check(err)
 
 	var out strings.Builder
@@ -36,24 +36,22 @@ func TestCheckout(t *testing.T) {
 	}
 
 	var state []string
-	for _, prefix := range []string{"{shop}/orders/", "{shop}/stock/"} {
+	for _, prefix := range []string{"orders/", "stock/"} {
 		for kv, err := range c.Range(ctx, client.Prefix(prefix)) {
 			check(err)
 			state = append(state, kv.Key+"="+string(kv.Value))
 		}
 	}
-	session, err := concurrency.NewSession(c)
-	check(err)
-	defer session.Close(ctx)
-	for job, err := range session.Queue("{shop}/shipping").WaitingMessages(ctx) {
+	shipping := concurrency.NewQueue(c, "shipping")
+	for job, err := range shipping.WaitingMessages(ctx) {
 		check(err)
 		state = append(state, "job "+string(job.Value))
 	}
-	if want := []string{"{shop}/orders/17=1 tea", "{shop}/stock/tea=0", "job 17"}; !slices.Equal(state, want) {
+	if want := []string{"orders/17=1 tea", "stock/tea=0", "job 17"}; !slices.Equal(state, want) {
 		t.Errorf("got %q, want %q", state, want)
 	}
 
-	changes := c.Watch(ctx, client.Prefix("{shop}/orders/"))
+	changes := c.Watch(ctx, client.Prefix("orders/"))
 	workerCtx, stop := context.WithCancel(ctx)
 	defer stop()
 	stopped := make(chan error, 1)
@@ -67,12 +65,12 @@ func TestCheckout(t *testing.T) {
 	stop()
 	check(<-stopped)
 
-	order, err := c.Get(ctx, "{shop}/orders/17")
+	order, err := c.Get(ctx, "orders/17")
 	check(err)
 	if string(order.Value) != "shipped" {
 		t.Errorf("the order is %q, want shipped", order.Value)
 	}
-	for job, err := range session.Queue("{shop}/shipping").WaitingMessages(ctx) {
+	for job, err := range shipping.WaitingMessages(ctx) {
 		t.Errorf("got the job %q and error %v, want an empty queue", job.Value, err)
 	}
 }

@@ -37,7 +37,7 @@ func TestReadmeExample(t *testing.T) {
 
 	for _, step := range []struct{ script, want string }{
 		{shellExample(t, "README.md"), `^\d+\nhello\n?\d+\n\d+\n$`},
-		{"bin/kvctl get '{shop}/stock/tea'", `^1\n?$`},
+		{"bin/kvctl get stock/tea", `^1\n?$`},
 		{"PATH=$PWD/bin:$PATH\n" + shellExample(t, "docs/using/getting-started.md"), `(?s)^\d+\nsucceeded.*\n30\n?$`},
 	} {
 		if got := shell(step.script); !regexp.MustCompile(step.want).MatchString(got) {
