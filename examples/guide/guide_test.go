@@ -61,17 +61,14 @@ type shop struct {
 	t       *testing.T
 	cluster *kvdtest.Cluster
 	client  *client.Client
-	session *concurrency.Session
 	jobs    *concurrency.Queue
 }
 
 func openShop(t *testing.T) shop {
 	t.Helper()
 	cluster := kvdtest.Start(t, kvdtest.Shards(4))
-	session, err := concurrency.NewSession(cluster.Client())
-	noError(t, err)
-	t.Cleanup(func() { _ = session.Close(context.WithoutCancel(t.Context())) })
-	return shop{t: t, cluster: cluster, client: cluster.Client(), session: session, jobs: session.Queue("{shop}/shipping", concurrency.Backoff(0, 0))}
+	c := cluster.Client()
+	return shop{t: t, cluster: cluster, client: c, jobs: concurrency.NewQueue(c, "shipping", concurrency.Backoff(0, 0))}
 }
 
 func (s shop) put(key, value string) (revision uint64) {
@@ -144,7 +141,7 @@ func (s shop) race(f func(ctx context.Context, i int) error) {
 // TestTxn: a repeated order takes no stock, and an order without stock is not stored.
 func TestTxn(t *testing.T) {
 	s := openShop(t)
-	s.put("{shop}/stock/tea", "1")
+	s.put("stock/tea", "1")
 	for _, want := range []bool{true, false} {
 		if placed, err := placeOrder(t.Context(), s.client, "17"); placed != want || err != nil {
 			t.Errorf("got %t (%v), want %t", placed, err, want)
@@ -153,13 +150,13 @@ func TestTxn(t *testing.T) {
 	if _, err := placeOrder(t.Context(), s.client, "18"); !errors.Is(err, client.ErrOutOfBounds) {
 		t.Errorf("got %v, want ErrOutOfBounds", err)
 	}
-	s.wantKeys("", "{shop}/orders/17=unpaid", "{shop}/stock/tea=0")
+	s.wantKeys("", "orders/17=unpaid", "stock/tea=0")
 }
 
 // TestJSONTxn: the JSON listing commits its order, stock and job once.
 func TestJSONTxn(t *testing.T) {
 	s := openShop(t)
-	s.put("{shop}/stock/tea", "5")
+	s.put("stock/tea", "5")
 	for range 2 {
 		body := strings.NewReader(listings(t, "transactions", "json")[0])
 		req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+s.cluster.Addrs(0).HTTP+"/v1/txn", body)
@@ -171,8 +168,8 @@ func TestJSONTxn(t *testing.T) {
 			t.Fatalf("got the status %d, want 200", resp.StatusCode)
 		}
 	}
-	s.wantKeys("{shop}/orders/", "{shop}/orders/17=paid")
-	s.wantKeys("{shop}/stock/", "{shop}/stock/tea=4")
+	s.wantKeys("orders/", "orders/17=paid")
+	s.wantKeys("stock/", "stock/tea=4")
 	s.wantWaitingJobs(1)
 }
 
@@ -232,7 +229,7 @@ func TestExactlyOnce(t *testing.T) {
 	// The first attempt fails, and must not consume the job.
 	s.put("points/alice", "not a number")
 	noError(t, s.jobs.Push(t.Context(), []byte("alice")))
-	impatient := s.session.Queue(s.jobs.Name(), concurrency.MaxAttempts(1))
+	impatient := concurrency.NewQueue(s.client, s.jobs.Name(), concurrency.MaxAttempts(1))
 	s.drain(func(ctx context.Context) error { return reward(ctx, s.client, impatient) })
 	s.put("points/alice", "0")
 	_, err := s.jobs.RetryDead(t.Context(), s.onlyDeadLetter(client.ErrNotNumber.Error()).ID)
@@ -353,7 +350,7 @@ func TestCache(t *testing.T) {
 // TestWorker: a webhook is sent, postponed or abandoned, according to its response.
 func TestWorker(t *testing.T) {
 	s := openShop(t)
-	s.jobs = s.session.Queue("webhooks")
+	s.jobs = concurrency.NewQueue(s.client, "webhooks")
 	for _, status := range []string{"200", "429", "410"} {
 		noError(t, s.jobs.Push(t.Context(), []byte(status)))
 	}

@@ -18,10 +18,10 @@ import (
 // placeOrder returns false if the order exists, and client.ErrOutOfBounds if the tea is sold out.
 func placeOrder(ctx context.Context, c *client.Client, order string) (bool, error) {
 	res, err := c.Txn(ctx, client.Txn{
-		If: []client.Compare{client.IfMissing("{shop}/orders/" + order)},
+		If: []client.Compare{client.IfMissing("orders/" + order)},
 		Then: []client.Op{
-			client.OpPut("{shop}/orders/"+order, []byte("unpaid")),
-			client.OpIncrement("{shop}/stock/tea", -1, client.Min(0)),
+			client.OpPut("orders/"+order, []byte("unpaid")),
+			client.OpIncrement("stock/tea", -1, client.Min(0)),
 		},
 	})
 	return res.Succeeded, err
