@@ -12,7 +12,7 @@ from ._arguments import _path, _point_in_time, _text, _txn_item, _without_none
 from ._errors import Error
 from ._request import _Request
 from ._results import KeyValue, Lease, Listing, Lock, Page, TxnResult, _Change, _key_of, _key_value, _names, _previous
-from ._results import _txn_result
+from ._results import _seconds_of, _txn_result
 from ._transport import _Transport
 
 _MAX_PAGE = 10_000
@@ -37,20 +37,21 @@ class _Calls:
         self, path: str, items: str, limit: int | None, *, page_size: int | None = None, is_slow: bool = False,
         **params: Any,
     ) -> tuple[list[Json], Json]:
-        """Returns up to limit items, and the last page with the revision of the first."""
+        """Returns up to limit items, and the last page with the revision and the staleness of the first."""
         limit = _limit(limit)
         _optional("token", params["token"], _text)
         transport = self._transport.within(self._transport.timeout)
         found: list[Json] = []
-        revision = None
+        snapshot: Json = {}
         while True:
             size = min(limit - len(found), page_size or _MAX_PAGE) if limit else page_size
             request = _Request("GET", path, limit=size, **params)
             page = await transport.send(request.slow() if is_slow else request)
             found += page[items]
-            revision = revision or page.get("revision")
+            if not snapshot.get("revision"):
+                snapshot = {name: page.get(name) for name in ("revision", "staleness_ms")}
             if (limit and len(found) >= limit) or not (page.get("next_token") or page.get("more")):
-                return found, {**page, "revision": revision}
+                return found, {**page, **snapshot}
             if not page.get("next_token"):
                 raise Error("truncated", f"the node lists only {len(found)} {items}: upgrade it, or pass a limit")
             params |= {"token": page["next_token"], "revision": None, "as-of": None}  # the token has the snapshot
@@ -127,7 +128,8 @@ class _KeyCalls(_Calls):
         params = _span(prefix, start, end) | _snapshot(revision, as_of, stale)
         params |= {"reverse": _flag("reverse", reverse), "keys_only": _flag("keys_only", keys_only)}
         kvs, last = await self._pages("keys", "kvs", limit, token=token, **params)
-        return Listing([_key_value(kv) for kv in kvs], last["revision"], last.get("next_token"))
+        staleness = _seconds_of(last, "staleness_ms")
+        return Listing([_key_value(kv) for kv in kvs], last["revision"], last.get("next_token"), staleness)
 
     async def put(
         self, key: str, value: Value, ttl: Duration | None = None, *,
@@ -263,7 +265,7 @@ def _snapshot(revision: int, as_of: datetime | Duration, stale: bool) -> dict[st
     return {
         "revision": _guard("revision", revision, _integer),
         "as-of": _guard("as_of", as_of, _point_in_time),
-        "stale": _flag("stale", stale),
+        "stale": _flag("stale", stale) or None,  # even False would make a node report a staleness
     }
 
 

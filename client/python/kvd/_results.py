@@ -24,6 +24,7 @@ class KeyValue:
     expires_in: float | None = field(default=None, compare=False)
     expired: bool = field(default=False, compare=False)  # a deletion was due to the TTL or lease
     prev: "KeyValue | None" = field(default=None, compare=False)  # set by watch(prev=True)
+    staleness: float | None = field(default=None, compare=False)  # from get(stale=True): an upper bound on its age
 
     @property
     def mod_revision(self) -> int:
@@ -54,6 +55,7 @@ class Listing(Sequence[KeyValue]):
     kvs: list[KeyValue]
     revision: int  # pass it to watch to get every later change
     next_token: str | None = None  # set if a limit has left out keys
+    staleness: float | None = field(default=None, compare=False)  # with stale=True: an upper bound on its age
 
     def __len__(self) -> int:
         return len(self.kvs)
@@ -228,6 +230,11 @@ def _value_of(data: Json) -> bytes:
     return base64.b64decode(data.get("value_base64") or "")
 
 
+def _seconds_of(data: Json, field: str) -> float | None:
+    """Converts an optional field that is in milliseconds."""
+    return None if data.get(field) is None else float(data[field]) / 1000
+
+
 def _txn_result(response: Json) -> TxnResult:
     """Callers get these results as they are, so each value needs all its fields."""
     for result in response.get("results") or ():
@@ -254,10 +261,11 @@ def _key_value(data: Json) -> KeyValue:
         create_revision=data["create_revision"],
         version=data["version"],
         lease=data["lease"],
-        ttl=data["ttl_ms"] / 1000 if "ttl_ms" in data else None,
-        expires_in=data["left_ms"] / 1000 if "left_ms" in data else None,
+        ttl=_seconds_of(data, "ttl_ms"),
+        expires_in=_seconds_of(data, "left_ms"),
         expired=data.get("expired", False),
         prev=_previous(data),
+        staleness=_seconds_of(data, "staleness_ms"),
     )
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import kvd
 from mock_node import MockCase, MockNode, Request, Response, failure
-from support import ENDPOINTS, Case
+from support import ENDPOINTS, Case, until
 
 
 class TestDeferred(Case):
@@ -134,6 +134,13 @@ class TestLists(Case):
         revision = self.client.put(self.name, "")
         self.assertEqual([kv.mod_revision for kv in self.client.list(self.name).kvs], [revision])
 
+    def test_only_a_stale_read_has_a_staleness(self) -> None:
+        self.client.put(self.name, "")
+        until(lambda: isinstance(getattr(self.client.get(self.name, stale=True), "staleness", None), float))
+        self.assertIsInstance(self.client.list(self.name, stale=True).staleness, float)
+        self.assertIsNone(getattr(self.client.get(self.name), "staleness"))
+        self.assertIsNone(self.client.list(self.name).staleness)
+
     def test_transaction_lists_around_reserved_keys(self) -> None:
         def list_keys(tx: kvd.Transaction) -> list[str]:
             attempts.append(self.client.push(self.name, ""))
@@ -156,6 +163,14 @@ class TestMocked(MockCase):
         client = self.connect(MockNode(self, serve))
         lists = client.queues(), client.history("k"), client.messages("q"), client.children(), client.search("k")
         self.assertEqual([len(found) for found in (*lists, client.list().kvs)], [2] * 6)
+
+    def test_list_has_the_staleness_of_its_first_page(self) -> None:
+        def serve(request: Request) -> Response:
+            page = {"kvs": [item("k")], "revision": 7, "staleness_ms": 0}
+            return Response(page if "token" in request.params else {**page, "staleness_ms": 1500, "next_token": "1"})
+
+        listing = self.connect(MockNode(self, serve)).list(stale=True)
+        self.assertEqual((len(listing), listing.staleness), (2, 1.5))
 
     def test_list_that_cannot_continue_fails(self) -> None:
         cut = {"queues": [item("q")], "versions": [item("k")], "more": True}

@@ -96,7 +96,11 @@ func listKeys(ctx context.Context, c *call) error {
 		if err != nil {
 			return err
 		}
-		return c.respond(jsonapi.Page{KVs: []jsonapi.KeyValue{}, Count: res.Count, Revision: res.Revision})
+		summary := jsonapi.Page{KVs: []jsonapi.KeyValue{}, Count: res.Count, Revision: res.Revision}
+		if c.hasParam("stale") {
+			summary.StalenessMS = jsonapi.MillisecondsPtr(res.Staleness)
+		}
+		return c.respond(summary)
 	}
 
 	opts = append(opts, client.Limit(int(limit)), client.PageToken(c.textParam("token")))

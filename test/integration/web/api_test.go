@@ -96,6 +96,11 @@ func TestReadManyKeys(t *testing.T) {
 	if page.Count != 5 {
 		t.Errorf("there are %d keys", page.Count)
 	}
+	var staleCount jsonapi.Page
+	call(t, http.MethodGet, addr, "/v1/keys?count_only&stale", "").wantStatus(t, http.StatusOK).decodeInto(t, &staleCount)
+	if staleCount.StalenessMS == nil {
+		t.Errorf("got the stale count %+v, want its staleness too", staleCount)
+	}
 
 	var folder jsonapi.Folder
 	call(t, http.MethodGet, addr, "/v1/keys?folders&limit=2", "").wantStatus(t, http.StatusOK).decodeInto(t, &folder)
