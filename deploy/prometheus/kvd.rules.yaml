@@ -197,7 +197,7 @@ groups:
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdreplicastale
 
       # kvd_disk_slow is 1 while a node has had several slow log writes in the last ten seconds.
-      # Older releases do not export it, so the rule also checks the mean write latency, unless CPU starvation inflates it.
+      # A node with few writes may not set it, so the rule also checks the mean write latency, unless CPU starvation inflates it.
       # A percentile would hide a few slow writes among the many fast ones that preceded them.
       - alert: KvdDiskSlow
         expr: |

@@ -45,12 +45,12 @@ func listings(t *testing.T, page, language string) (blocks []string) {
 
 // TestPages: the pages show the Go code that is tested.
 func TestPages(t *testing.T) {
-	for _, page := range []string{"reads", "transactions", "watches", "workers"} {
-		source, err := os.ReadFile(page + ".go")
+	for _, page := range []string{"named-jobs", "reads", "transactions", "watches", "workers"} {
+		source, err := os.ReadFile(strings.ReplaceAll(page, "-", "") + ".go")
 		noError(t, err)
 		for _, listing := range listings(t, page, "go") {
 			if !strings.Contains(string(source), listing) {
-				t.Errorf("%s.go does not contain this listing of %s.md:\n%s", page, page, listing)
+				t.Errorf("the source does not contain this listing of %s.md:\n%s", page, listing)
 			}
 		}
 	}
@@ -384,4 +384,42 @@ func TestTenantWebhooks(t *testing.T) {
 	if got := slices.Sorted(slices.Values([]string{<-posted, <-posted, <-posted})); !slices.Equal(got, tenants) {
 		t.Errorf("got the webhooks %q, want %q", got, tenants)
 	}
+}
+
+// TestNamedJob: two edits of a page are indexed once, with the later text.
+func TestNamedJob(t *testing.T) {
+	s := openShop(t)
+	for _, text := range []string{"first draft", "new text"} {
+		noError(t, editPage(t.Context(), s.jobs, "page/17", text))
+	}
+
+	var indexed []string
+	s.drain(func(ctx context.Context) error {
+		return indexPages(ctx, s.jobs, func(page, text string) error {
+			indexed = append(indexed, page+"="+text)
+			return nil
+		})
+	})
+	if want := []string{"page/17=new text"}; !slices.Equal(indexed, want) {
+		t.Errorf("got the updates %q, want %q", indexed, want)
+	}
+}
+
+// TestNamedJobsInTransactions: a timeout can be postponed until a payment has canceled it, and is not revived afterwards.
+func TestNamedJobsInTransactions(t *testing.T) {
+	s, ctx := openShop(t), t.Context()
+	_, err := s.jobs.PushJob(ctx, "order/17", []byte("17"))
+	noError(t, err)
+	noError(t, postpone(ctx, s.client, s.jobs, "order/17"))
+	if depth, err := s.jobs.Depth(ctx); depth != (concurrency.Depth{Delayed: 1}) {
+		t.Errorf("got the depth %+v (%v), want one delayed job", depth, err)
+	}
+
+	noError(t, payInTime(ctx, s.client, s.jobs, "order/17"))
+	noError(t, postpone(ctx, s.client, s.jobs, "order/17"))
+	s.wantWaitingJobs(0)
+	if err := payInTime(ctx, s.client, s.jobs, "order/18"); !errors.Is(err, errTooLate) {
+		t.Errorf("got %v for an order without a timeout, want errTooLate", err)
+	}
+	s.wantKeys("order/", "order/17=paid")
 }

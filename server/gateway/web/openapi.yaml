@@ -773,7 +773,7 @@ components:
       properties:
         key: {type: string, description: Absent if the key is not UTF-8}
         key_base64: {type: string}
-        value: {type: [string, "null"], description: "Null from feature level 10 on. Read text or value_base64"}
+        value: {type: [string, "null"], description: "Null. Read text or value_base64"}
         value_base64: {type: string}
         text: {type: string, description: "The value, if it is UTF-8"}
         create_revision: {type: integer, format: int64}
@@ -1109,14 +1109,14 @@ components:
               limit: {type: integer, format: int64, description: The maximum number of holders of a semaphore}
               owner: {type: string}
               lease: {type: string}
-              value: {type: [string, "null"], description: "Null from feature level 10 on. Read text or value_base64"}
+              value: {type: [string, "null"], description: "Null. Read text or value_base64"}
               value_base64: {type: string}
               text: {type: string}
     Locks: {type: object, required: [locks], properties: {locks: {type: array, items: {$ref: "#/components/schemas/Lock"}}}}
     Granted: {type: object, required: [lock, token, lease], properties: {lock: {type: string}, token: {type: integer, format: int64}, lease: {type: string}, waiting: {type: boolean, description: Set with status 202}}}
     Released: {type: object, required: [released], properties: {released: {type: integer, format: int64}}}
     Depth: {type: object, required: [waiting, taken, dead], properties: {waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}, status: {$ref: "#/components/schemas/QueueStatus"}, last_error: {type: string, description: "Why a job that will be retried has failed, or in a failing queue, a dead letter"}, failed_by: {type: string, description: The worker of that failure}, failed_at: {type: string, description: The time of that failure (RFC 3339)}, revision: {type: integer, format: int64, description: "As up_to_revision, it limits a bulk operation to the messages that are counted here"}}}
-    QueueStatus: {type: string, enum: [paused, no_worker, failing, behind, ok], description: "Why the queue is late, or ok. Absent while its leader runs 1.5"}
+    QueueStatus: {type: string, enum: [paused, no_worker, failing, behind, ok], description: "Why the queue is late, or ok"}
     Queues:
       type: object
       required: [queues, more]
