@@ -8,9 +8,9 @@ import (
 
 // Health describes the availability of a cluster and its problems.
 type Health struct {
-	// Healthy is true if all nodes are alive and ready, all shards have leaders, and the feature level is high enough.
+	// Healthy is true if all nodes are alive and ready, no shard is unavailable, and the feature level is high enough.
 	Healthy bool
-	// Serving is true if every shard has a leader that this client can reach.
+	// Serving is true if every shard with slots has a leader that this client can reach.
 	Serving bool
 	// Problems has one line for each problem.
 	Problems []string
@@ -34,7 +34,7 @@ func (a *Admin) Health(ctx context.Context) (Health, error) {
 		}
 	}
 	for _, s := range st.Shards {
-		if s.Leader == "" {
+		if s.Unavailable() {
 			h.Serving = false
 			h.Problems = append(h.Problems, s.leaderProblem())
 		}
@@ -47,6 +47,10 @@ func (a *Admin) Health(ctx context.Context) (Health, error) {
 	h.Healthy = len(h.Problems) == 0
 	return h, nil
 }
+
+// Unavailable reports whether the shard has slots but no reachable leader. A new shard gets slots only once it has a leader, and
+// holds no keys until then.
+func (s *ShardStatus) Unavailable() bool { return s.Leader == "" && s.Slots > 0 }
 
 // leaderProblem describes why the shard has no reachable leader.
 func (s *ShardStatus) leaderProblem() string {

@@ -54,6 +54,7 @@ type collector struct {
 	// The cluster.
 	epoch       *prometheus.Desc
 	shards      *prometheus.Desc
+	slotless    *prometheus.Desc
 	mapNodes    *prometheus.Desc
 	unfinalized *prometheus.Desc
 	planOpen    *prometheus.Desc
@@ -114,6 +115,7 @@ func newCollector(n *Node) *collector {
 		locks:    desc("kvd_lock_tickets", "Holders and waiters of the shard's locks."),
 		epoch:    labelled("kvd_map_epoch", "Epoch of the cluster map."),
 		shards:   labelled("kvd_map_shards", "Shards in the cluster map, including the meta shard. Each has one leader."),
+		slotless: desc("kvd_shard_without_slots", "1 for each shard that owns no slots, because it is new or leaving. Reported by the meta shard's leader."),
 		mapNodes: labelled("kvd_map_nodes", "Nodes in the cluster map."),
 		unfinalized: labelled("kvd_upgrade_unfinalized",
 			"1 if all nodes run a new release, but the upgrade has not been finalized."),
@@ -152,7 +154,7 @@ func newCollector(n *Node) *collector {
 func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 	for _, d := range []*prometheus.Desc{
 		c.leader, c.hasLeader, c.term, c.applied, c.committed, c.revision, c.queueGroups, c.queueBytes, c.staleness,
-		c.epoch, c.shards, c.mapNodes, c.unfinalized,
+		c.epoch, c.shards, c.slotless, c.mapNodes, c.unfinalized,
 		c.prepared, c.inDoubt, c.decided, c.latches, c.waiting, c.leases, c.expired, c.expiredKeys, c.locks,
 		c.spareVoters, c.bytesBehind, c.load, c.planOpen, c.planOldest, c.nodes, c.fullQuotas,
 		c.archiveAge, c.drillAge, c.mirrorBehind, c.history,
@@ -276,6 +278,13 @@ func (c *collector) collectGroup(r *Replica, l *replica.Leadership, m *Map, gaug
 
 // collectCluster reports the meta shard leader's view of the nodes and of the work in progress.
 func (c *collector) collectCluster(m *Map, gauge gaugeFunc) {
+	// Only the leader reports this: a node with an outdated map would hide the outage of a shard that has since got slots.
+	for _, s := range m.Shards {
+		if !m.HasSlots(s.Id) {
+			gauge(c.slotless, 1, strconv.FormatUint(uint64(s.Id), 10))
+		}
+	}
+
 	facts, complete := c.controller.Facts(m.ClusterMap)
 	if !complete {
 		return

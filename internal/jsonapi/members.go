@@ -157,11 +157,13 @@ type Members struct {
 	Nodes  []Member `json:"nodes"`
 	Open   []Move   `json:"open"`
 	Policy Policy   `json:"policy"`
+	// ShardAdvice is set if the cluster may need more shards.
+	ShardAdvice string `json:"shard_advice,omitempty"`
 }
 
 // NewMembers converts the nodes of a cluster.
 func NewMembers(m client.Members) Members {
-	out := Members{Nodes: make([]Member, len(m.Nodes)), Open: NewMoves(m.Open), Policy: NewPolicy(m.Policy)}
+	out := Members{Nodes: make([]Member, len(m.Nodes)), Open: NewMoves(m.Open), Policy: NewPolicy(m.Policy), ShardAdvice: m.ShardAdvice}
 	for i, n := range m.Nodes {
 		out.Nodes[i] = NewMember(n)
 	}

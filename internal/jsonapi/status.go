@@ -52,6 +52,8 @@ type Shard struct {
 	Slots        int       `json:"slots"`
 	Replicas     []Replica `json:"replicas"`
 	Copies       []Replica `json:"copies"` // non-voting replicas
+	// Leaving is set while the shard is being removed.
+	Leaving bool `json:"leaving,omitempty"`
 	// FailedCalls and SlowestCallMS cover the last ten seconds. SlowestCallMS is 0 if no request took longer than a second.
 	FailedCalls   int   `json:"failed_calls,omitempty"`
 	SlowestCallMS int64 `json:"slowest_call_ms,omitempty"`
@@ -104,6 +106,7 @@ func NewStatus(st client.Status) Status {
 			Bytes:         s.Bytes,
 			BytesInUse:    s.BytesInUse,
 			Slots:         s.Slots,
+			Leaving:       s.Leaving,
 			Replicas:      NewReplicas(s.Replicas),
 			Copies:        NewReplicas(s.Copies),
 			FailedCalls:   s.FailedCalls,
@@ -144,7 +147,7 @@ func OneLine(s string) string {
 // ClusterHealth is the health of a cluster, with its state.
 type ClusterHealth struct {
 	Healthy  bool     `json:"healthy"`
-	Serving  bool     `json:"serving"` // all shards have a leader
+	Serving  bool     `json:"serving"` // all shards with slots have a leader
 	Problems []string `json:"problems"`
 	Warnings []string `json:"warnings"` // warnings do not make the cluster unhealthy
 	Status

@@ -90,6 +90,12 @@ func hashOwners(owners *[slot.Count]uint32) uint64 {
 	return max(binary.BigEndian.Uint64(sum[:]), 1)
 }
 
+// HasSlots reports whether a shard owns any slots.
+func (m *Map) HasSlots(shard uint32) bool {
+	_, found := slices.BinarySearch(m.slotOwners, shard)
+	return found
+}
+
 // IsRemoved reports whether a shard has been removed from the cluster.
 func (m *Map) IsRemoved(shard uint32) bool {
 	_, exists := m.shards[shard]

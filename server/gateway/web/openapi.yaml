@@ -1303,7 +1303,7 @@ components:
       required: [healthy, serving, problems, nodes, shards]
       properties:
         healthy: {type: boolean}
-        serving: {type: boolean, description: Every shard has a leader}
+        serving: {type: boolean, description: Every shard with slots has a leader}
         problems: {type: array, items: {type: string}}
         warnings: {type: array, items: {type: string}}
         epoch: {type: integer, format: int64}
@@ -1343,6 +1343,7 @@ components:
               bytes: {type: integer, format: int64}
               bytes_in_use: {type: integer, format: int64}
               slots: {type: integer, format: int64}
+              leaving: {type: boolean, description: The shard is being removed}
               replicas: {type: array, items: {$ref: "#/components/schemas/Replica"}}
               copies: {type: array, items: {$ref: "#/components/schemas/Replica"}, description: Learners (non-voting replicas)}
               failed_calls: {type: integer, format: int64, description: The number of failed requests in the last 10 seconds}
@@ -1395,6 +1396,7 @@ components:
             paused_ms: {type: integer, format: int64}
             join: {type: string, enum: [open, ask]}
             auto_shards: {type: boolean, description: The cluster adds shards when more would help}
+        shard_advice: {type: string, description: "Why the cluster may need more shards, and what happens next"}
     Values: {type: array, items: {type: [number, "null"]}, description: "Samples, oldest first. A missing sample is null"}
     Hour:
       type: object

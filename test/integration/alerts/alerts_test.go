@@ -249,6 +249,13 @@ var thresholds = []struct {
 	// or the +Inf buckets of a histogram. A name with labels adds a series.
 	series map[string]string
 }{
+	// The healthy cluster has the shards 0 to 2. Shard 3 has no leader, which matters only if it has slots.
+	{"KvdNoLeader", map[string]string{`kvd_map_shards{instance="n4:7402"}`: "4+0x"}},
+	{"", map[string]string{
+		`kvd_map_shards{instance="n4:7402"}`:                    "4+0x",
+		`kvd_shard_has_leader{instance="n4:7402",shard="3"}`:    "0+0x",
+		`kvd_shard_without_slots{instance="n4:7402",shard="3"}`: "1+0x",
+	}},
 	{"KvdDiskFills", map[string]string{"kvd_store_file_bytes": "1e15+0x"}},
 	{"KvdNodeRestarts", map[string]string{"process_start_time_seconds": "0+60x"}},
 	{"KvdLeadersChange", map[string]string{"kvd_shard_leaderships_total": "0+1x"}},

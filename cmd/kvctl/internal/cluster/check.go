@@ -17,7 +17,7 @@ import (
 // HealthJSON is the JSON output of 'kvctl check health'.
 type HealthJSON struct {
 	Healthy  bool     `json:"healthy"`
-	Serving  bool     `json:"serving"` // every shard has a leader
+	Serving  bool     `json:"serving"` // every shard with slots has a leader
 	Problems []string `json:"problems"`
 	// Warnings has the notices, and the lines of all findings. Neither makes the cluster unhealthy.
 	Warnings []string              `json:"warnings"`

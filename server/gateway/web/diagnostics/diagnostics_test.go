@@ -42,13 +42,13 @@ func histogramSamples(name, figure string, below, above float32) client.NodeMetr
 // healthyCluster returns a cluster of three nodes without problems.
 func healthyCluster() *Cluster {
 	c := &Cluster{Members: &client.Members{}}
-	s := client.ShardStatus{ID: 1, Leader: "n1"}
+	s := client.ShardStatus{ID: 1, Leader: "n1", Slots: 8192}
 	for _, id := range []string{"n1", "n2", "n3"} {
 		c.Health.Status.Nodes = append(c.Health.Status.Nodes, client.NodeStatus{ID: id, Alive: true})
 		s.Replicas = append(s.Replicas, client.ReplicaStatus{Node: id, Role: "follower"})
 		c.Nodes = append(c.Nodes, constantSamples(id, map[string]float32{fileBytesMetric: 1 << 20, freeBytesMetric: 1 << 30}))
 	}
-	c.Health.Status.Shards = []client.ShardStatus{s, {ID: 2, Leader: "n1", Replicas: slices.Clone(s.Replicas)}}
+	c.Health.Status.Shards = []client.ShardStatus{s, {ID: 2, Leader: "n1", Slots: 8192, Replicas: slices.Clone(s.Replicas)}}
 	return c
 }
 

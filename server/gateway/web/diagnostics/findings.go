@@ -266,7 +266,7 @@ func (c *Cluster) openMoves() []client.Move {
 	return c.Members.Open
 }
 
-// shardsWithoutSpare finds the shards that would lose quorum if one more replica failed.
+// shardsWithoutSpare finds the shards with slots that would lose quorum if one more replica failed.
 func shardsWithoutSpare(c *Cluster) []line {
 	var ids []uint32
 	for _, s := range c.Health.Status.Shards {
@@ -278,7 +278,7 @@ func shardsWithoutSpare(c *Cluster) []line {
 		}
 
 		atBareQuorum := len(s.Replicas) > 2 && alive == len(s.Replicas)/2+1
-		if atBareQuorum && s.Leader != "" {
+		if atBareQuorum && s.Leader != "" && s.Slots > 0 {
 			ids = append(ids, s.ID)
 		}
 	}
@@ -288,7 +288,7 @@ func shardsWithoutSpare(c *Cluster) []line {
 func shardsWithoutLeader(c *Cluster) []line {
 	var ids []uint32
 	for _, s := range c.Health.Status.Shards {
-		if s.Leader == "" {
+		if s.Unavailable() {
 			ids = append(ids, s.ID)
 		}
 	}
@@ -379,18 +379,24 @@ func OldBackups(reports []client.ArchiveReport, maxContinuousAge, maxAge time.Du
 	return old
 }
 
-// formatDuration returns a duration in its largest unit, such as "3 hours".
+// formatDuration returns a duration in its largest unit, such as "3 hours". It adds the next unit if that is over a tenth of the whole.
 func formatDuration(d time.Duration) string {
-	switch {
-	case d >= 48*time.Hour:
-		return fmt.Sprintf("%d days", d/(24*time.Hour))
-	case d >= 2*time.Hour:
-		return fmt.Sprintf("%d hours", d/time.Hour)
-	case d >= 2*time.Minute:
-		return fmt.Sprintf("%d minutes", d/time.Minute)
-	default:
-		return fmt.Sprintf("%d seconds", d/time.Second)
+	units := []struct {
+		size time.Duration
+		name string
+	}{{24 * time.Hour, "days"}, {time.Hour, "hours"}, {time.Minute, "minutes"}, {time.Second, "seconds"}}
+
+	for i, unit := range units[:len(units)-1] {
+		if d < 2*unit.size {
+			continue
+		}
+		text := fmt.Sprintf("%d %s", d/unit.size, unit.name)
+		if rest, next := d%unit.size, units[i+1]; rest > d/10 {
+			text += fmt.Sprintf(" %d %s", rest/next.size, next.name)
+		}
+		return text
 	}
+	return fmt.Sprintf("%d seconds", d/time.Second)
 }
 
 func formatSeconds(s float64) string { return formatDuration(time.Duration(s * float64(time.Second))) }
