@@ -12,8 +12,8 @@ import (
 )
 
 const (
-	// ageInterval is how often Follow reports the age of the archive to the cluster.
-	ageInterval = 30 * time.Second
+	// ageBackoff is how long Follow sends no report after one has failed.
+	ageBackoff = 30 * time.Second
 	// ageTimeout bounds a report, because no changes are stored meanwhile.
 	ageTimeout = 3 * time.Second
 )
@@ -45,26 +45,28 @@ func Forget(ctx context.Context, c *client.Client, name string) error {
 }
 
 type ageReports struct {
-	lastReport       time.Time
-	lastReportFailed bool
+	failedAt time.Time // zero if the last report succeeded
 }
 
-// reportAge reports the archive's latest restorable revision to the cluster, at most once per ageInterval. The nodes
-// export the archive's age as a metric, so alerts fire even if this process is dead.
+// reportAge reports the archive's latest restorable revision to the cluster. The nodes export the archive's age as a
+// metric, so alerts fire even if this process is dead.
 func (f *archiveSink) reportAge(ctx context.Context) {
-	if f.opts.Location == "" || time.Since(f.ageReports.lastReport) < ageInterval {
+	isBackingOff := time.Since(f.ageReports.failedAt) < ageBackoff && !f.isFlushing()
+	if f.opts.Location == "" || isBackingOff {
 		return
 	}
-	f.ageReports.lastReport = time.Now()
 
 	ctx, cancel := context.WithTimeout(ctx, ageTimeout)
 	defer cancel()
 	report := client.ArchiveReport{Archive: GlobalName(f.opts.Location), Revision: f.storedUpTo, Follows: true}
 	err := f.client.Admin().ReportArchive(ctx, report)
+	if err == nil {
+		f.ageReports.failedAt = time.Time{}
+		return
+	}
 
-	firstFailure := err != nil && !f.ageReports.lastReportFailed
-	if firstFailure && ctx.Err() == nil {
+	if f.ageReports.failedAt.IsZero() && ctx.Err() == nil {
 		f.opts.reportf("report the age of this backup to the cluster: %v", err)
 	}
-	f.ageReports.lastReportFailed = err != nil
+	f.ageReports.failedAt = time.Now()
 }
