@@ -266,7 +266,7 @@ func (c *call) put(write func(...client.PutOption) (client.PutResult, error)) er
 	if err != nil {
 		return err
 	}
-	var opts []client.PutOption
+	opts := c.keyspaceOptions()
 	for _, o := range writeOpts {
 		opts = append(opts, o)
 	}

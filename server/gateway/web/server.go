@@ -42,6 +42,8 @@ type Config struct {
 	Node gateway.Node
 	// KeyIssuer is the same node. If it is nil, the server neither issues idempotency keys nor accepts issued ones.
 	KeyIssuer KeyIssuer
+	// LastMap returns the latest cluster map of that node, or nil. It is optional.
+	LastMap func() *kvdpb.ClusterMap
 	// Clients is the pool shared by the node's gateways. If nil, the server creates its own.
 	Clients *gateway.ClientPool
 	// Budget is the node's memory budget. If nil, the server creates its own.
@@ -126,16 +128,16 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	if err != nil {
 		outcome = gateway.OutcomeOfStatus(r.Context(), toAPIError(err).HTTPStatus)
+		if errors.Is(err, gateway.ErrNotMember) && isFromDashboard(r) {
+			s.writeNotMember(w)
+			return
+		}
 		writeError(w, r, err)
 	}
-	if r.Header.Get(dashboardHeader) == "" {
+	if !isFromDashboard(r) {
 		s.metrics.Record(outcome, start, route != nil && route.isTimed())
 	}
 }
-
-// dashboardHeader marks the dashboard's requests, which the gateway's metrics omit. An open page keeps retrying during an outage, and
-// would otherwise raise the alerts that are meant for applications.
-const dashboardHeader = "Kvd-Dashboard"
 
 // serve admits, authenticates and executes a request. It returns an error only if no response has been sent.
 func (s *Server) serve(w http.ResponseWriter, r *http.Request, route *route, name string) error {

@@ -38,6 +38,11 @@ type response struct {
 	ID     int             `json:"id"`
 	Result json.RawMessage `json:"result"`
 	Error  *struct{ Message string }
+
+	// These are set in an event.
+	Method    string
+	SessionID string
+	Params    struct{ Type any }
 }
 
 // startBrowser starts a browser. It is closed at the end of the test.
@@ -81,7 +86,7 @@ func startBrowser(t *testing.T) *chromium {
 	return c
 }
 
-// read passes the responses of the browser to the callers that wait for them, and ignores events.
+// read passes the responses of the browser to the callers that wait for them, and lets pages with unsaved text unload.
 func (c *chromium) read(out *os.File) {
 	for r := bufio.NewReader(out); ; {
 		line, err := r.ReadBytes(0)
@@ -89,7 +94,14 @@ func (c *chromium) read(out *os.File) {
 			return
 		}
 		var resp response
-		if json.Unmarshal(line[:len(line)-1], &resp) != nil || resp.ID == 0 {
+		if json.Unmarshal(line[:len(line)-1], &resp) != nil {
+			continue
+		}
+		if resp.Method == "Page.javascriptDialogOpening" && resp.Params.Type == "beforeunload" {
+			// The ID -1 has no caller. The write fails only if the browser is closed.
+			_, _ = fmt.Fprintf(c.commandPipe, `{"id":-1,"sessionId":%q,"method":"Page.handleJavaScriptDialog","params":{"accept":true}}%c`, resp.SessionID, 0)
+		}
+		if resp.ID <= 0 {
 			continue
 		}
 		c.mu.Lock()

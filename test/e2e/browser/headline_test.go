@@ -24,7 +24,7 @@ func healthyCluster() *diagnostics.Cluster {
 		c.Nodes = append(c.Nodes, client.NodeMetrics{Node: id, Every: 10 * time.Second})
 	}
 	for id := range uint32(2) {
-		s := client.ShardStatus{ID: id + 1, Leader: "n1"}
+		s := client.ShardStatus{ID: id + 1, Leader: "n1", Slots: 8192}
 		for _, n := range c.Health.Status.Nodes {
 			s.Replicas = append(s.Replicas, client.ReplicaStatus{Node: n.ID, Role: "follower"})
 		}

@@ -192,6 +192,7 @@ func TestFindingLinks(t *testing.T) {
 	slices.Reverse(c.Archives)
 
 	page := startBrowser(t).openTab(fakeNode(t, func(path string) any { return apiResponse(c, path) }).URL + "/ui/")
+	page.awaitTrue(`document.querySelector("a[href='#/access/cart']") != null`) // the first draw may precede the viewer's identity
 	wants := map[string]string{
 		"KvdNodeDown":     "[#/nodes/n3 n3]: unreachable",
 		"KvdNoSpare":      "all shards: one failure away from losing quorum · [#/shards/ Shards]",

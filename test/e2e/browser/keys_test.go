@@ -147,6 +147,8 @@ func TestKeyPages(t *testing.T) {
 		"age":           showsAgeOfOldestData,
 		"expiry":        explainsExpiry,
 		"history":       pagesHistory,
+		"save on page":  showsSavedVersion,
+		"long TTL":      showsExactExpiry,
 		"directory":     pagesDirectory,
 		"addresses":     encodesAnyName,
 		"names":         showsOddNames,
@@ -348,6 +350,36 @@ func pagesHistory(p keysPage) {
 	p.awaitTrue(`window.downloaded === "255,0,254"`)
 }
 
+// showsSavedVersion: after Save, the history returns to its first page.
+func showsSavedVersion(p keysPage) {
+	for i := range 60 {
+		p.put("busy", fmt.Sprint("text ", i))
+	}
+	p.show("busy")
+	p.click("Next")
+	p.awaitText("26–50")
+	p.click("Next")
+	p.awaitText("51–60")
+	p.typeInto(".editor textarea", "my version")
+	p.click("Save")
+	p.awaitTrue(`document.querySelector(".versions summary")?.innerText.startsWith("my version") === true`)
+}
+
+// showsExactExpiry: a TTL is not rounded to hours, and the page has the time of the expiry.
+func showsExactExpiry(p keysPage) {
+	p.put("timed ", "", client.WithTTL(179*time.Minute))
+	want := client.TimeOf(p.wantValue("timed ", "").ModRevision).Add(179 * time.Minute)
+	p.show("timed ")
+	p.awaitTrue(`(window.found = document.body.innerText.match(/Expires in 2 h 5\d min, at (.*) UTC \(TTL 2 h 59 min\)/)) != null`)
+	got, err := time.Parse(time.DateTime, p.eval("found[1]").(string))
+	noError(p.t, err)
+	if got.Sub(want).Abs() > time.Minute {
+		p.t.Errorf("got the expiry %v, want %v", got, want)
+	}
+	p.awaitText("All keys › timed‹space›")
+	p.checkFit("key with TTL")
+}
+
 // pagesDirectory: a directory follows the cluster, and its pages and its search cover all keys.
 func pagesDirectory(p keysPage) {
 	for i := range 260 {
@@ -379,6 +411,7 @@ func pagesDirectory(p keysPage) {
 // showsOddNames: emoji and Persian stay whole, names that would look alike do not, and names need not be UTF-8.
 func showsOddNames(p keysPage) {
 	names := [][2]string{
+		{" a b\u00a0 ", "‹space›a b‹U+00A0›‹space›"},
 		{"a\u200db", "a‹U+200D›b"},
 		{"a\ufe0f", "a‹U+FE0F›"},
 		{"\u062f\u200c\u0631", "\u062f‹U+200C›\u0631"}, // these letters are not joined anyway
@@ -443,7 +476,7 @@ func TestKeyPageRecovers(t *testing.T) {
 	c.Kill(2)
 
 	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/keys/greeting")
-	page.awaitText("The cluster did not respond")
+	page.awaitText("The cluster is unavailable.")
 	page.screenshot("key without quorum")
 	c.StartNode(1)
 	page.awaitText("hello again")

@@ -53,11 +53,11 @@ func TestConsulServices(t *testing.T) {
 
 	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/")
 	page.click("Services")
-	page.awaitColumn("Service", "web", "db", "cache")
+	page.awaitColumn("Service", "Web", "db", "cache")
 	page.awaitColumn("Status", "critical", "warning", "passing")
 	page.checkFit("services")
 
-	page.click("web")
+	page.click("Web")
 	page.awaitColumn("Port", "8081", "8080")
 	page.awaitColumn("Check", "lapsed", "heartbeat")
 	page.awaitColumn("Status", "critical", "passing", "critical", "passing")

@@ -48,13 +48,16 @@ func TestViewers(t *testing.T) {
 	_, err := root.Put(t.Context(), "app/setting", []byte("secret value"))
 	noError(t, err)
 	for name, run := range map[string]func(viewerPage){
-		"pasted token":  rejectsMalformedToken,
-		"expired token": reportsExpiredToken,
-		"revoked token": hidesPageOfRevokedToken,
-		"offers":        offersOnlyPermittedWrites,
-		"odd grants":    agreesWithNodeOnGrants,
-		"internal keys": searchesOnlyReadableKeys,
-		"second tab":    opensSecondTab,
+		"pasted token":   rejectsMalformedToken,
+		"expired token":  reportsExpiredToken,
+		"mistyped token": keepsAddressOfMistypedToken,
+		"create only":    offersCreation,
+		"hot keys":       showsOnlyReadableHotKeys,
+		"revoked token":  hidesPageOfRevokedToken,
+		"offers":         offersOnlyPermittedWrites,
+		"odd grants":     agreesWithNodeOnGrants,
+		"internal keys":  searchesOnlyReadableKeys,
+		"second tab":     opensSecondTab,
 	} {
 		t.Run(name, func(t *testing.T) {
 			ui := "https://" + c.Node(0).HTTPAddr + "/ui/"
@@ -84,6 +87,49 @@ func reportsExpiredToken(p viewerPage) {
 	p.logIn(p.addUser("expiring", client.NewToken{Ends: time.Now().Add(5 * time.Second)}, readsApp).Token)
 	p.awaitText("The token is invalid, has expired or was revoked.")
 	p.wantNoText("secret value", "slowly", "unreachable")
+}
+
+// keepsAddressOfMistypedToken: a wrong token changes nothing, and a revoked one does not bring its page back.
+func keepsAddressOfMistypedToken(p viewerPage) {
+	const isRejected = `document.querySelector("dialog[open] .danger:not([hidden])")?.innerText.includes("The token is invalid") === true`
+	user := p.addUser("clumsy", client.NewToken{}, readsApp)
+	p.logIn(user.Token[:len(user.Token)-1])
+	p.awaitTrue(isRejected)
+	p.checkFit("mistyped token")
+	p.logIn(user.Token)
+	p.awaitText("secret value")
+
+	_, err := p.root.Admin().RevokeToken(p.t.Context(), user.TokenID)
+	noError(p.t, err)
+	p.awaitText("Log in to kvd")
+	p.eval(`window.wasShown = false; new MutationObserver(() => { wasShown = true }).observe(document.documentElement, { attributeFilter: ["class"] })`)
+	p.logIn(user.Token)
+	p.awaitTrue(isRejected)
+	if p.eval("wasShown") != false {
+		p.t.Error("the revoked token has brought its page back")
+	}
+}
+
+// offersCreation: a user who may only create keys gets the form for a new key, but no editor.
+func offersCreation(p viewerPage) {
+	p.logIn(p.addUser("creator", client.NewToken{}, client.Permission{Kind: "read", Prefix: "inbox/"}, client.Permission{Kind: "create", Prefix: "inbox/"}).Token)
+	p.awaitText("Permission required")
+	p.goTo(p.ui + "#/keys/inbox%2F")
+	p.typeInto(".new-key input", "inbox/letter")
+	p.typeInto(".new-key textarea", "dear reader")
+	p.click("Create")
+	p.awaitText("version 1")
+	p.wantNoText("Edit or delete")
+}
+
+// showsOnlyReadableHotKeys: an operator sees no hot key that it may not read.
+func showsOnlyReadableHotKeys(p viewerPage) {
+	defer readRepeatedly(p.t.Context(), p.root, "app/hot", "payroll/hot", "payroll/hot")()
+	p.logIn(p.addUser("operator", client.NewToken{}, readsApp, client.Permission{Kind: "operate"}).Token)
+	p.awaitText("secret value")
+	p.click("Shards")
+	p.awaitTrue(`document.querySelector("[data-key='table Hot keys']")?.innerText.includes("app/hot") === true`)
+	p.wantNoText("payroll")
 }
 
 // hidesPageOfRevokedToken: Escape closes the dialog for good, and the next user sees only what that user may read.

@@ -2,6 +2,7 @@
 
 import { askForLogin, hasExpired, token } from "./login.js"
 import { encodeName } from "./names.js"
+import { causeOfTimeout } from "./outage.js"
 import { showsDataFrom } from "./refresh.js"
 
 // After an error with one of these reasons, a write may have been executed.
@@ -9,10 +10,11 @@ const inconclusive = ["unreachable", "outcome_unknown", "answer_lost", "deadline
 
 export class Failure extends Error {
   constructor(status, error, method = "GET") {
-    super(error.message)
+    super(error.message.replace(/`(kvctl [^`]*)`/g, "'$1'"))
     this.status = status
     this.reason = error.reason
     this.revision = error.revision
+    this.nodes = error.nodes
     this.isOutcomeUnknown = method !== "GET" && inconclusive.includes(error.reason)
   }
 }
@@ -39,13 +41,15 @@ export async function call(method, path, options = {}) {
     try {
       return await attempt(method, path, options)
     } catch (err) {
+      if (["unavailable", "deadline"].includes(err.reason)) err.message = await causeOfTimeout(err.message)
       if (err.status !== 401) throw err
       await askForLogin(options.signal)
     }
   }
 }
 
-async function attempt(method, path, { params = {}, headers = {}, body, signal, timeout = defaultTimeout }) {
+// attempt sends a request once.
+export async function attempt(method, path, { params = {}, headers = {}, body, signal, timeout = defaultTimeout }) {
   const query = Object.entries(params).filter(([, value]) => value != null && value !== "").map(([name, value]) => `${name}=${encodeName(value)}`).join("&")
   const unreachable = status =>
     new Failure(status, { reason: "unreachable", message: method === "GET" ? "This node is unreachable." : "No response arrived from this node." }, method)

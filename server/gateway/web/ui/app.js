@@ -2,9 +2,11 @@ import { account } from "./account.js"
 import { results } from "./actions.js"
 import { Failure, get } from "./api.js"
 import { button, card, h, loading, patch, spelledOut } from "./dom.js"
+import { patchKeepingDrafts } from "./drafts.js"
 import { logIn, logOut, token } from "./login.js"
 import { decodeName } from "./names.js"
 import { linksToOtherNodes, noteNodes } from "./othernodes.js"
+import { causeOfDelay } from "./outage.js"
 import { may, mayOpen, viewerFor } from "./permissions.js"
 import { onRefresh, startDrawing } from "./refresh.js"
 import { clock, sentence } from "./units.js"
@@ -59,6 +61,7 @@ let redraw // the timer of the next refresh
 let clusterRequest // for the label, until it has failed
 let drawnAt // when the current page was last drawn; 0: never
 let dataTime // of the oldest data on the page
+let staleCause // what the alarm says; null while it is hidden
 let denial // why the current page was denied, and to which identity
 
 // A page without new data for staleAfter is marked as stale. While a node responds slowly, the page is refreshed less
@@ -67,15 +70,31 @@ const staleAfter = 10_000, maxRefresh = 5000
 
 // markStale greys out the page, and says why its data may be outdated.
 function markStale(why, error) {
+  staleCause = why
   main.classList.add("old")
   patch(alarm, [h("span", {}, `${why} Showing data from ${clock(dataTime, { timeStyle: "medium" })}.`), linksToOtherNodes(error)])
   alarm.hidden = false
 }
 
-/** @type {(err: Failure) => string} */
-const causeOf = err => ["unavailable", "deadline"].includes(err.reason) ? `The cluster did not respond (${err.message}).` : sentence(err.message)
+/**
+ * markLate marks a page whose refresh is still in flight.
+ * @type {(signal: AbortSignal) => Promise<void>}
+ */
+async function markLate(signal) {
+  if (!staleCause) markStale("Waiting for a response.")
+  const marked = staleCause, cause = await causeOfDelay()
+  if (!signal.aborted && staleCause === marked) markStale(cause)
+}
+
+/** @type {(err: Failure) => HTMLElement} */
+function failureCard(err) {
+  const [title, cause] = err.reason === "not_member" ? ["This node is not a member of the cluster", "It was removed, or has not joined yet."]
+    : ["Failed to load this page", sentence(err.message)]
+  return h("section", { class: "card verdict bad" }, h("div", {}, h("h1", {}, title), h("p", {}, cause, " This page retries by itself.", linksToOtherNodes(err))))
+}
 
 function unmarkStale() {
+  staleCause = null
   main.classList.remove("old")
   alarm.hidden = true
 }
@@ -128,27 +147,32 @@ async function show(refresh) {
     main.append(loading())
     footer.textContent = ""
   }
-  const staleTimer = drawnAt && setTimeout(markStale, Math.max(500, drawnAt + staleAfter - Date.now()), "This node is responding slowly.")
+  const staleTimer = drawnAt && setTimeout(markLate, Math.max(500, drawnAt + staleAfter - Date.now()), signal)
   signal.addEventListener("abort", () => clearTimeout(staleTimer))
   try {
     const elements = await drawPermitted(name in pages ? name : "overview", rest, signal)
     if (signal.aborted) return
-    patch(main, [elements].flat(Infinity).filter(Boolean))
+    patchKeepingDrafts(main, [elements].flat(Infinity).filter(Boolean))
     drawnAt = Date.now()
     dataTime = timeOfData()
     footer.textContent = "Last updated " + clock(dataTime, { timeStyle: "medium" })
   } catch (err) {
     if (signal.aborted) return
     clearTimeout(staleTimer)
+    // A removed node will not have newer data, so its page does not stay.
+    if (err.reason === "not_member") drawnAt = 0
     if (!drawnAt) unmarkStale()
     if (!(err instanceof Failure) && !err.canceled) console.error(err)
     if (err.canceled) {
       footer.textContent = ""
-      patch(main, [h("section", { class: "card" }, h("h1", {}, "Authentication required"), h("p", {}, button("Log in", logIn, "main")))])
+      patchKeepingDrafts(main, [h("section", { class: "card" }, h("h1", {}, "Authentication required"), h("p", {}, button("Log in", logIn, "main")))])
       return
     }
-    if (drawnAt) markStale(causeOf(err), err)
-    else patch(main, [h("section", { class: "card verdict bad" }, h("div", {}, h("h1", {}, "Failed to load this page"), h("p", {}, causeOf(err), " This page retries by itself.", linksToOtherNodes(err))))])
+    if (drawnAt) markStale(sentence(err.message), err)
+    else {
+      footer.textContent = ""
+      patchKeepingDrafts(main, [failureCard(err)])
+    }
     if (!document.hidden) redraw = setTimeout(() => show(true), refreshEvery)
     return
   }

@@ -6,7 +6,7 @@ import { keyspacesOf } from "./keyspaces.js"
 
 /**
  * @typedef {{ id: string, name: string, status: string, type: string, output: string }} Check
- * @typedef {{ service: string, node: string, id: string, address: string, tags: string[], checks: Check[] }} Instance
+ * @typedef {{ service: string, spelling: string, node: string, id: string, address: string, tags: string[], checks: Check[] }} Instance
  */
 
 const recordsPerRequest = 2000
@@ -73,7 +73,11 @@ function decode(root, kvs) {
     if (!instances.has(path) && (checkID === "" || id === "")) instances.set(path, { service, node, id, address: "", tags: [], checks: [] })
     const instance = instances.get(path)
     if (checkID !== "") instance?.checks.push(checkOf(checkID, record, kvs[i + 1]?.key === kv.key + aliveSuffix && kvs[i + 1]))
-    else Object.assign(instance, { address: string(record.Address), port: Number.isInteger(record.Port) && record.Port, tags: [record.Tags].flat().filter(string) })
+    else {
+      // Keys have the name in lowercase.
+      const spelling = string(record.Service).toLowerCase() === service ? string(record.Service) : service
+      Object.assign(instance, { spelling, address: string(record.Address), port: Number.isInteger(record.Port) && record.Port, tags: [record.Tags].flat().filter(string) })
+    }
   })
   return [...instances.values()]
 }

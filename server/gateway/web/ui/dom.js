@@ -28,7 +28,7 @@ function splitAtInvisible(text) {
   return [...parts, text.slice(from)]
 }
 
-const escapes = { "\n": "\\n", "\r": "\\r", "\t": "\\t" }
+const escapes = { " ": "space", "\n": "\\n", "\r": "\\r", "\t": "\\t" }
 const codeOf = c => c.isWellFormed() ? "U+" + c.codePointAt(0).toString(16).toUpperCase().padStart(4, "0") : "0x" + escapedByte(c)
 const labelsOf = run => [...run].map(c => `‹${escapes[c] ?? codeOf(c)}›`).join("")
 
@@ -36,7 +36,11 @@ const labelsOf = run => [...run].map(c => `‹${escapes[c] ?? codeOf(c)}›`).jo
 export const spelledOut = text => splitAtInvisible(text).map((part, i) => i % 2 ? labelsOf(part) : part).join("")
 
 // labeled highlights the labels, which sets them apart from text that imitates one.
-const labeled = text => splitAtInvisible(text).map((part, i) => i % 2 ? h("span", { class: "invisible" }, labelsOf(part)) : part).filter(Boolean)
+const withLabels = parts => parts.map((part, i) => i % 2 ? h("span", { class: "invisible" }, labelsOf(part)) : part).filter(Boolean)
+const labeled = text => withLabels(splitAtInvisible(text))
+
+// spaced labels the spaces around a name, which browsers do not render.
+export const spaced = text => typeof text === "string" ? withLabels(text.split(/(^\p{Zs}+|(?<!\p{Zs})\p{Zs}+$)/u)) : text
 
 // lines returns the nodes of preformatted text, which keeps its line breaks and tabs.
 export const lines = text => text.split(/([\t\n]|\r\n)/).flatMap((part, i) => i % 2 ? new Text(part) : labeled(part))
@@ -113,6 +117,7 @@ function update(old, want) {
 // Each state has a shape of its own, so that it can be recognized without its colour.
 const shapes = {
   ok: () => s("circle", { cx: 8, cy: 8, r: 6 }),
+  info: () => s("circle", { cx: 8, cy: 8, r: 5, fill: "none", stroke: "currentColor", "stroke-width": 2 }),
   warn: () => s("path", { d: "M8 1 15 8 8 15 1 8Z" }),
   bad: () => s("path", { d: "M8 1 15.5 14.5H.5Z" }),
 }
@@ -123,11 +128,11 @@ export const card = (kind, title, note, ...body) => h("section", { class: "card 
   h("header", {}, h("h2", {}, title), note && h("span", { class: "soft" }, note)), ...body)
 
 // name shows a name, which may be long.
-export const name = text => h("b", { class: "name", title: text }, text)
+export const name = text => h("b", { class: "name", title: text }, spaced(text))
 
 // link points to an item on a page of the dashboard.
 export const addressOf = (page, item) => `#/${page}/${encodeName(item)}`
-export const link = (page, item, text = item) => h("a", { href: addressOf(page, item) }, text)
+export const link = (page, item, text = item) => h("a", { href: addressOf(page, item) }, spaced(text))
 
 // fact is one metric in a row of totals. An unknown value (null or undefined) is shown as a dash, never as zero.
 export const fact = (title, value, { note, tone } = {}) => h("div", { class: tone },
@@ -161,6 +166,9 @@ export const commandCard = (kind, byPurpose) => card(kind, "Common commands", nu
 
 // prose returns a text with the parts between backticks as code.
 export const prose = text => text.split("`").map((part, i) => i % 2 ? h("code", {}, part) : part)
+
+// advice is prose for a message of the cluster. It may contain names, so only its commands become code.
+export const advice = text => text.split(/`(kvctl [^`]*)`/).map((part, i) => i % 2 ? h("code", {}, part) : part)
 
 export const hint = text => h("p", { class: "soft" }, text)
 export const button = (text, onclick, kind) => h("button", { type: "button", class: kind, onclick }, text)

@@ -1,6 +1,6 @@
 // The findings on the overview, with links to what they concern.
 
-import { commands, h, link, prose, state } from "./dom.js"
+import { advice, commands, h, link, prose, state } from "./dom.js"
 import { nameFromBase64 } from "./names.js"
 import { may } from "./permissions.js"
 
@@ -32,7 +32,7 @@ function indexOfWord(text, word, from) {
 
 /**
  * linked returns a line in which the names of its objects are links. The links to objects that it does not name follow it.
- * @type {(text: string, objects: Subject[]) => (string | Node)[]}
+ * @type {(text: string, objects: Subject[]) => unknown[]}
  */
 function linked(text, objects) {
   const parts = [], unnamed = []
@@ -47,10 +47,10 @@ function linked(text, objects) {
       unnamed.push(" · ", name ? anchor : link(listPage, "", listTitle))
       continue
     }
-    parts.push(text.slice(done, at), anchor)
+    parts.push(advice(text.slice(done, at)), anchor)
     done = at + name.length
   }
-  return [...parts, text.slice(done), ...unnamed]
+  return [...parts, advice(text.slice(done)), ...unnamed]
 }
 
 const maxSummary = 100 // characters

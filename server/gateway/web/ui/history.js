@@ -18,6 +18,7 @@ import { bytesOf, difference, downloadButton, maxShown, textOf, valueView } from
  * @property {string} [lease]
  * @property {number} [ttl_ms]
  * @property {number} [left_ms]
+ * @property {number} [readAt] the time to which left_ms refers
  */
 
 const maxPreview = 80
@@ -55,9 +56,18 @@ addEventListener("hashchange", () => {
   expanded.clear()
 })
 
-/** @type {(params: { token: string, limit: number }, signal: AbortSignal, name: string) => Promise<{ items: Version[], next_token?: string }>} */
-async function load({ token, limit }, signal, name) {
-  const id = token ? `${token} ${limit}` : shown.newest.mod_revision
+let ownWrites = 0
+
+/**
+ * showNewestVersions returns the list to its first page, where the user's write appears.
+ * @type {() => void}
+ */
+export const showNewestVersions = () => { ownWrites++ }
+
+/** @type {(params: { token: string, limit: number }, signal: AbortSignal) => Promise<{ items: Version[], next_token?: string }>} */
+async function load({ token, limit }, signal) {
+  const { name, newest } = shown
+  const id = token ? `${token} ${limit}` : newest.mod_revision
   if (responses.has(id)) return responses.get(id)
 
   const { versions, next_token } = await get("history", { key: name, token, limit }, signal)
@@ -107,5 +117,5 @@ const list = pagedCard({
  */
 export function history(name, newest) {
   shown = { name, newest }
-  return list({ scope: name })
+  return list({ scope: `${ownWrites} ${name}` })
 }

@@ -2,10 +2,12 @@
 
 import { actionButton, actionForm, quoted } from "./actions.js"
 import { call, Failure, get } from "./api.js"
+import { deleteConsulKey, hasConsulRecords } from "./consulkeys.js"
 import { addressOf, button, card, h, hint, spelledOut } from "./dom.js"
-import { lastDeletion } from "./history.js"
+import { draftForm, saving, withDraft, withheld } from "./drafts.js"
+import { lastDeletion, showNewestVersions } from "./history.js"
 import { isZnode, keyspaceOf, plainName } from "./keyspaces.js"
-import { may, maySome } from "./permissions.js"
+import { isReadOnly, may, mayCreateSome } from "./permissions.js"
 import { refresh } from "./refresh.js"
 import { maxShown } from "./values.js"
 
@@ -21,6 +23,12 @@ import { maxShown } from "./values.js"
  * @type {Base | null}
  */
 let base = null
+
+const editorDraft = "editor"
+export const newKeyDraft = "new key"
+
+/** @type {(id: string) => null} */
+const notPermitted = id => withheld(id, isReadOnly() ? "The cluster is read-only." : "You no longer have permission to write this key.")
 
 /** @type {(name: string) => string} */
 const describe = name => "key " + quoted(plainName(name))
@@ -60,7 +68,7 @@ const fieldsOf = ({ elements }) => ({ text: elements.value.value, ttl: elements.
 const isStored = (fields, stored) => fields != null && fields.text === stored.text && Boolean(fields.ttl) === Boolean(stored.ttl)
 
 /** @type {() => HTMLFormElement | null} */
-const editorForm = () => document.querySelector(".editor form")
+const editorForm = () => draftForm(editorDraft)
 
 /**
  * hasDraft reports whether the editor has unsaved changes.
@@ -75,8 +83,23 @@ export function hasDraft() {
 const currentVersion = name => get("keys", { key: name }).catch(err => err.reason === "not_found" ? null : Promise.reject(err))
 
 /** @type {(key: string, body: string, expiry: object, revision?: number) => Promise<{ revision: number }>} */
-const put = (key, body, expiry, revision) => call("PUT", "keys", { params: { key, ...expiry }, headers: condition(revision), body })
-  .catch(err => Promise.reject(Object.assign(err, { message: err.message.replace(/^ttl /, "The TTL ") })))
+async function put(key, body, expiry, revision) {
+  try {
+    if (!revision && hasConsulRecords(key)) await deleteConsulKey(key, 0)
+    const result = await call("PUT", "keys", { params: { key, ...expiry }, headers: condition(revision), body })
+    showNewestVersions()
+    return result
+  } catch (err) {
+    throw Object.assign(err, { message: err.message.replace(/^ttl /, "The TTL ") })
+  }
+}
+
+/**
+ * remove deletes a key, and reports whether it had a revision.
+ * @type {(key: string, revision: number) => Promise<boolean>}
+ */
+const remove = (key, revision) => hasConsulRecords(key) ? deleteConsulKey(key, revision)
+  : call("DELETE", "keys", { params: { key }, headers: condition(revision) }).then(() => true, err => err.reason !== "condition_failed" && Promise.reject(err))
 
 /**
  * save writes a form, provided that the key has a revision. It returns a message if there was nothing left to write.
@@ -112,13 +135,11 @@ async function save(name, fields, revision) {
 const deleteButton = (name, kv) => actionButton({
   label: "Delete", object: describe(name), done: "deleted", allowed: may("write", name), confirm: true, kind: "danger",
   async run(form) {
-    const message = await call("DELETE", "keys", { params: { key: name }, headers: condition(kv.mod_revision) }).then(() => null, async err => {
-      if (err.reason !== "condition_failed") throw err
-      if (await currentVersion(name)) throw rejection("It was changed in the meantime. Check its new value first.")
-      return `Key ${quoted(plainName(name))} no longer exists.`
-    })
+    const isDeleted = await remove(name, kv.mod_revision)
+    if (!isDeleted && await currentVersion(name)) throw rejection("It was changed in the meantime. Check its new value first.")
     form?.reset()
-    return message
+    showNewestVersions()
+    return isDeleted ? null : `Key ${quoted(plainName(name))} no longer exists.`
   },
 })
 
@@ -147,7 +168,7 @@ const conflictNotice = (name, kv) => h("p", { class: "actions", "data-key": "con
   actionButton({
     label: "Save anyway", verb: kv ? "overwrite" : "recreate", object: describe(name), done: "saved", allowed: true, confirm: true,
     explain: { lease_not_found: "Its lease has expired or was revoked." },
-    run: form => save(name, fieldsOf(form), kv?.mod_revision),
+    run: form => saving(form, () => save(name, fieldsOf(form), kv?.mod_revision)),
   }),
   button("Discard my changes", e => {
     e.currentTarget.form.reset()
@@ -159,7 +180,7 @@ const conflictNotice = (name, kv) => h("p", { class: "actions", "data-key": "con
  * @type {(name: string, kv: Version | null) => HTMLElement | null}
  */
 export function editor(name, kv) {
-  if (!may("write", name)) return null
+  if (!may("write", name)) return notPermitted(editorDraft)
   if (isZnode(name)) return hint("Use a ZooKeeper client to change this znode, so that its versions and ACL stay intact.")
 
   if (kv && base && kv.mod_revision !== base.revision && isStored(base.unconfirmed, baseOf(kv))) base = { ...baseOf(kv), ttl: base.unconfirmed.ttl }
@@ -174,13 +195,14 @@ export function editor(name, kv) {
   }
 
   const action = () => ({
-    label: "Save", object: describe(name), done: "saved", allowed: true, kind: "main", run: form => save(name, fieldsOf(form), base.revision),
+    label: "Save", object: describe(name), done: "saved", allowed: true, kind: "main",
+    run: form => saving(form, () => save(name, fieldsOf(form), base.revision)),
   })
   const rows = Math.min(20, base.text.split("\n").length + 1)
-  return h("details", { class: "editor" }, h("summary", {}, "Edit or delete"), actionForm(action, [
+  return h("details", { class: "editor" }, h("summary", {}, "Edit or delete"), withDraft(editorDraft, actionForm(action, [
     h("textarea", { name: "value", "aria-label": "New value", rows, spellcheck: "false" }, new Text(base.text)),
     !base.lease && ttlField(base.ttl),
-  ], kv && deleteButton(name, kv), kv?.mod_revision !== base.revision && conflictNotice(name, kv)))
+  ], kv && deleteButton(name, kv), kv?.mod_revision !== base.revision && conflictNotice(name, kv))))
 }
 
 /** @type {(key: string, fields: Fields) => Promise<string | null>} */
@@ -202,7 +224,8 @@ async function create(key, { text, ttl }) {
  * @type {(prefix: string) => HTMLElement | null}
  */
 export function newKey(prefix) {
-  if (isZnode(prefix) || !maySome("write", prefix)) return null
+  if (isZnode(prefix)) return null
+  if (!mayCreateSome(prefix)) return notPermitted(newKeyDraft)
   // An input cannot label invisible characters, so a prefix with any stands above it.
   const fixed = spelledOut(prefix) === prefix ? "" : plainName(prefix)
   const action = form => {
@@ -210,13 +233,13 @@ export function newKey(prefix) {
     const lacksName = key === prefix && prefix.endsWith("/")
     return {
       label: "Create", object: describe(key), done: "created", allowed: true, kind: "main",
-      run: () => lacksName ? Promise.reject(rejection("That is this directory: add a name after the slash.")) : create(key, fieldsOf(form)),
+      run: () => lacksName ? Promise.reject(rejection("That is this directory: add a name after the slash.")) : saving(form, () => create(key, fieldsOf(form))),
     }
   }
-  return card("minor new-key", "New key", null, actionForm(action, [
+  return card("minor new-key", "New key", null, withDraft(newKeyDraft, actionForm(action, [
     fixed ? h("code", { class: "name" }, fixed) : null,
     h("input", { name: "key", "aria-label": "Key", placeholder: "Key", value: fixed ? "" : plainName(prefix), required: !fixed, spellcheck: "false", autocapitalize: "off" }),
     h("textarea", { name: "value", "aria-label": "Value", placeholder: "Value", rows: 3, spellcheck: "false" }),
     ttlField(""),
-  ]))
+  ])))
 }

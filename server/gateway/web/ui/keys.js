@@ -3,12 +3,13 @@
 import { cachedGet, call } from "./api.js"
 import { dataTotals } from "./cluster.js"
 import { directory } from "./directory.js"
-import { card, fact, h, hint, link, totals } from "./dom.js"
+import { card, fact, h, hint, link, spaced, totals } from "./dom.js"
+import { withheld } from "./drafts.js"
 import { decoded, history, lastDeletion } from "./history.js"
-import { editor, hasDraft, newKey } from "./keyforms.js"
+import { editor, hasDraft, newKey, newKeyDraft } from "./keyforms.js"
 import { keyspaceOf, keyspacesCard, namesakesCard, plainName } from "./keyspaces.js"
 import { may, maySome, none } from "./permissions.js"
-import { ago, span, whole } from "./units.js"
+import { ago, dateTime, span, whole } from "./units.js"
 import { valueView } from "./values.js"
 
 /** @typedef {import("./history.js").Version} Version */
@@ -17,7 +18,7 @@ export const titleOf = name => [...plainName(name)].slice(-60).join("") || "Keys
 
 export async function draw(name, signal) {
   if (name === "") {
-    if (!maySome("read")) return [await keyspaceTotals(), card("all", "Keys", null, hint(none("keys", false)))]
+    if (!maySome("read")) return [await keyspaceTotals(), card("major", "Keys", null, hint(none("keys", false))), newKey(name)]
     return Promise.all([keyspaceTotals(), keyspacesCard(), directory(name), newKey(name)])
   }
 
@@ -40,7 +41,7 @@ export async function draw(name, signal) {
     versions,
     isMissing && !deletion && h("p", { class: "note" }, isReadable ? "Key not found." : "You may not read this key.", " Showing keys with this prefix."),
     namesakes,
-    listing && [listing, newKey(name)],
+    listing ? [listing, newKey(name)] : withheld(newKeyDraft, "This key has been created in the meantime."),
   ]
 }
 
@@ -58,7 +59,7 @@ function path(name) {
   const parts = [root, ...name.slice(root.length).split(/(?<=\/)/)].filter(Boolean)
   const labels = root ? parts.with(0, title) : parts
   return h("nav", { class: "path", "aria-label": "Breadcrumb" }, link("keys", "", "All keys"),
-    labels.map((part, i) => [" › ", i + 1 < parts.length ? link("keys", parts.slice(0, i + 1).join(""), part) : h("b", {}, part)]))
+    labels.map((part, i) => [" › ", i + 1 < parts.length ? link("keys", parts.slice(0, i + 1).join(""), part) : h("b", {}, spaced(part))]))
 }
 
 /** @type {{ name?: string, kv?: Version }} */
@@ -74,7 +75,7 @@ async function read(name, signal) {
   const headers = known ? { "If-None-Match": `"${known.mod_revision}"` } : {}
   try {
     const changed = await call("GET", "keys", { params: { key: name }, headers, signal })
-    lastRead = { name, kv: changed ? decoded(name, changed) : known }
+    lastRead = { name, kv: changed ? { ...decoded(name, changed), readAt: Date.now() } : known }
     return lastRead.kv
   } catch (err) {
     if (err.reason !== "not_found") throw err
@@ -90,6 +91,6 @@ function valueCard(name, kv, deletion) {
 }
 
 function expiry(kv) {
-  if (kv.ttl_ms) return hint(`Expires in ${span(kv.left_ms)} (TTL ${span(kv.ttl_ms)}).`)
+  if (kv.ttl_ms) return hint(`Expires in ${span(kv.left_ms)}, at ${dateTime(kv.readAt + kv.left_ms)} (TTL ${span(kv.ttl_ms)}).`)
   return kv.lease && h("p", { class: "soft" }, "Attached to lease ", h("code", {}, link("lease", kv.lease)), ". The key is deleted when the lease expires or is revoked.")
 }

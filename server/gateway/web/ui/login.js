@@ -76,6 +76,21 @@ function problemOf(text) {
   return `A token cannot contain ${character === " " ? "a space" : spelledOut(character)}. Copy it again, without quotes or other text around it.`
 }
 
+const invalidToken = "The token is invalid, has expired or was revoked."
+const checkTimeout = 5000
+
+/**
+ * rejectionOf has the node check a token before it replaces the login, which would discard the page and its address. If the node
+ * cannot tell, only the document's own token is rejected, because that would reveal the hidden page.
+ * @type {(text: string) => Promise<string | undefined>}
+ */
+async function rejectionOf(text) {
+  const headers = { Authorization: "Bearer " + text, "Kvd-Dashboard": "1" }
+  const response = await fetch("../v1/whoami", { headers, signal: AbortSignal.timeout(checkTimeout) }).catch(() => null)
+  if (response?.status === 401) return invalidToken
+  return text === token && !response?.ok ? "The node could not check the token. Try again." : undefined
+}
+
 // hide takes the user's data off the screen, including the names in the title and the address. It returns its inverse.
 function hide() {
   const { title } = document, { href } = location
@@ -144,13 +159,14 @@ export function askForLogin(signal) {
       unhide()
       done()
     } }, h("h2", { id: "who" }, "Log in to kvd"),
-    h("p", {}, own ? "The token is invalid, has expired or was revoked." : "This cluster requires authentication. Enter a token, or create one with 'kvctl token add USER'. It is stored only for this browser session."),
-    h("form", { onsubmit: e => {
+    h("p", {}, own ? invalidToken : "This cluster requires authentication. Enter a token, or create one with 'kvctl token add USER'. It is stored only for this browser session."),
+    h("form", { onsubmit: async e => {
       e.preventDefault()
       const entered = input.value.trim()
-      problem.textContent = problemOf(entered)
+      problem.hidden = true
+      problem.textContent = problemOf(entered) ?? await rejectionOf(entered)
       problem.hidden = !problem.textContent
-      if (!problem.hidden) return
+      if (!problem.hidden || !input.isConnected) return
       publish(newLogin(entered, entered === token ? own?.id : undefined))
       applyLogin()
     } }, input, problem, h("p", {}, h("button", { class: "main" }, "Log in"), " ", button("Cancel", () => dialog.close(), "quiet"))))

@@ -1,18 +1,15 @@
 import { cachedGet, get } from "./api.js"
 import { requestCharts, resourceCharts } from "./charts.js"
 import { badge, joinNodes, nodeStatus, readyNodes, worstFirst } from "./cluster.js"
-import { card, commandCard, fact, h, hint, link, pending, totals } from "./dom.js"
+import { advice, card, commandCard, fact, h, hint, link, pending, totals } from "./dom.js"
 import { memoryCard } from "./memory.js"
 import { may } from "./permissions.js"
 import { number, table, tableCard, text } from "./table.js"
 import { bytes, latency, list, percent, sentence, span, sum, whole } from "./units.js"
 
-const membership = { joining: "joining", drained: "drained", leaving: "decommissioning" }
-
 const nodeTable = tableCard({ kind: "all", title: "Nodes", columns: [
   text("Node", n => n.id, id => h("b", {}, link("nodes", id))),
   text("Status", n => nodeStatus(n).label, (_, n) => badge(nodeStatus(n))),
-  text("Membership", n => membership[n.member?.state]),
   text("Zone", n => n.member?.zone),
   text("Address", n => n.client_addr, address => h("code", { class: "clipped", title: address }, address)),
   text("Version", n => n.version),
@@ -34,7 +31,7 @@ function noticesCard(nodes) {
   const byText = Map.groupBy(nodes.flatMap(n => noticesOf(n).map(notice => ({ id: n.id, notice }))), row => row.notice)
   return byText.size > 0 && card("all", "Notices", null, table([
     text("Nodes", ([, rows]) => list(rows.map(row => row.id)), (ids, [, rows]) => h("b", { class: "name", title: rows.map(row => row.id).join(" ") }, ids)),
-    text("Details", ([notice]) => sentence(notice), details => h("span", { class: "wrap" }, details)),
+    text("Details", ([notice]) => sentence(notice), details => h("span", { class: "wrap" }, advice(details))),
   ], [...byText]))
 }
 

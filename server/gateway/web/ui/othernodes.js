@@ -37,12 +37,12 @@ setTimeout(trackNodes, 1000)
 
 /**
  * linksToOtherNodes links to this page on the nodes that were last ready. Another node helps only if the fault is this one's, so there are
- * no links for an error that this node has reported about the cluster.
- * @type {(error?: { reason?: string }) => HTMLElement}
+ * no links for an error that this node has reported about the cluster. A removed node is not in the list, so isDirect cannot tell.
+ * @type {(error?: { reason?: string, nodes?: { id: string, http_addr: string }[] }) => HTMLElement}
  */
 export function linksToOtherNodes(error) {
-  const mayHelp = isDirect() && (!error || error.reason === "unreachable")
-  const links = nodes.filter(n => mayHelp && n.alive && !n.problem && n.http_addr && !isThisNode(n)).slice(0, maxLinks)
+  const mayHelp = error?.reason === "not_member" || (isDirect() && (!error || error.reason === "unreachable"))
+  const links = (error?.nodes ?? nodes.filter(n => n.alive && !n.problem)).filter(n => mayHelp && n.http_addr && !isThisNode(n)).slice(0, maxLinks)
     .map(n => [" ", h("a", { href: `${location.protocol}//${n.http_addr}/ui/${location.hash}` }, n.id)])
   return h("span", {}, links.length > 0 && [" Try another node:", links])
 }

@@ -1,12 +1,13 @@
 import { cachedGet, get } from "./api.js"
+import { hasStopped } from "./backups.js"
 import { requestCharts } from "./charts.js"
-import { availableShards, dataTotals, failuresLeft, isUnderReplicated, joinNodes, readyNodes } from "./cluster.js"
-import { card, commands, fact, h, hint, link, pending, totals } from "./dom.js"
+import { availableShards, dataTotals, failuresLeft, joinNodes, membershipOf, outageOf, readyNodes, withSlots } from "./cluster.js"
+import { advice, card, fact, h, link, pending, totals } from "./dom.js"
 import { findingView } from "./findings.js"
+import { movesCard } from "./moves.js"
 import { noteNodes } from "./othernodes.js"
-import { may } from "./permissions.js"
 import { replicaMap } from "./replicas.js"
-import { count, dateTime, latency, latest, list, rate, sentence, span, whole } from "./units.js"
+import { count, dateTime, latency, latest, list, rate, span, whole } from "./units.js"
 
 const highLatencyMS = 1000
 const maxItems = 5
@@ -21,12 +22,12 @@ export async function draw(_, signal) {
   ])
   hour = samples.data
   if (hour) charts.forEach(c => c.update(hour))
-  const { nodes, shards } = cluster
+  const { shards } = cluster, nodes = joinNodes(cluster, plan.data, hour), stopped = archives.data?.archives.filter(hasStopped) ?? []
   noteNodes(nodes)
   return [
-    verdict(cluster, findings, notices),
-    totals(readyNodes(nodes), availableShards(shards), faultTolerance(shards), dataTotals(shards), latencyFact(shards), lastBackup(archives.data)),
-    replicaMap(joinNodes(cluster, plan.data, hour), shards), activity(plan, cluster),
+    verdict({ ...cluster, nodes }, findings, notices, stopped),
+    totals(readyNodes(nodes), availableShards(shards), faultTolerance(withSlots(shards)), dataTotals(shards), latencyFact(shards), lastBackup(archives.data, stopped)),
+    replicaMap(nodes, shards), movesCard("minor", plan, cluster),
     hour ? [charts, missingMetrics(cluster)] : card("all", "Metrics", null, pending(samples)),
   ]
 }
@@ -39,11 +40,11 @@ const are = n => n === 1 ? "is" : "are"
 
 // headline summarizes the cluster by its worst problem. Only this function decides the overall status, so that the page
 // cannot contradict itself.
-function headline({ nodes, shards, healthy }, findings) {
+function headline({ nodes, shards: all, healthy }, findings, stoppedBackups) {
+  const shards = withSlots(all), outage = outageOf(all)
   const named = some => some.length === shards.length ? "all shards" : (some.length === 1 ? "shard " : "shards ") + list(some.map(x => x.id))
-  const leaderless = shards.filter(x => !x.leader).length, failing = shards.filter(x => x.failed_calls), slow = shards.filter(x => x.slowest_call_ms)
-  if (leaderless === shards.length) return ["bad", "The cluster is unavailable."]
-  if (leaderless > 0) return ["bad", `${whole(leaderless)} of ${count(shards.length, "shard")} ${are(leaderless)} unavailable.`]
+  const failing = shards.filter(x => x.failed_calls), slow = shards.filter(x => x.slowest_call_ms)
+  if (outage) return ["bad", outage]
   if (failing.length > 0) return ["bad", `Requests to ${named(failing)} are failing.`]
   if (slow.length > 0) return ["warn", `Requests to ${named(slow)} are taking up to ${latency(maxLatency(slow))}.`]
   if (current("failed") > 0) return ["warn", `Requests failed at a rate of ${rate(current("failed"))} in the latest ${samplePeriod()} sample.`]
@@ -57,17 +58,25 @@ function headline({ nodes, shards, healthy }, findings) {
   }
   if (slowNodes.length > 0) return ["warn", but(`${list(slowNodes)} ${are(slowNodes.length)} slow`)]
   if (findings.length > 0) return [findings.some(f => f.critical) ? "bad" : "warn", but(count(findings.length, "alert needs", "alerts need") + " attention")]
+  if (stoppedBackups.length > 0) return ["warn", but(count(stoppedBackups.length, "backup has", "backups have") + " stopped")]
   return ["ok", "The cluster is healthy."]
 }
 
 // The duration of an outage appears only in its alert. /v1/samples is polled separately, and would show a different one.
-function verdict(cluster, findings, notices) {
-  const [tone, title] = headline(cluster, findings)
+function verdict(cluster, findings, notices, stoppedBackups) {
+  const [tone, title] = headline(cluster, findings, stoppedBackups)
   const lines = cluster.nodes.filter(n => !n.alive || n.problem)
-    .map(n => h("p", {}, "Node ", link("nodes", n.id), n.alive ? ` is not ready: ${n.problem}.` : " is unreachable."))
+    .map(n => h("p", {}, "Node ", link("nodes", n.id), n.alive ? advice(` is not ready: ${n.problem}.`) : " is unreachable."))
+  const backups = stoppedBackups
+    .map(a => h("p", {}, "Backup ", link("backups", a.archive), ` has stopped. Its latest restore point is ${span(a.age_ms)} old.`))
+  const changes = [
+    ...cluster.nodes.filter(membershipOf).map(n => ["Node ", link("nodes", n.id), ` is ${membershipOf(n)}.`]),
+    ...cluster.shards.filter(x => x.leaving).map(x => ["Shard ", link("shards", String(x.id)), " is leaving."]),
+  ].map(parts => h("p", { class: "soft" }, parts))
   return h("section", { class: "card verdict " + tone, "data-key": "verdict" },
     h("h1", { "aria-live": "polite" }, title),
-    folded("nodes", lines), folded("notices", notices.map(text => h("p", { class: "soft" }, text))),
+    folded("nodes", lines), folded("backups", backups), folded("changes", changes),
+    folded("notices", notices.map(text => h("p", { class: "soft" }, advice(text)))),
     findings.length > 0 && h("div", { class: "findings", "data-key": "findings" }, findings.map(findingView)))
 }
 
@@ -89,50 +98,13 @@ function latencyFact(shards) {
   return fact("p99 latency", p99 == null ? null : latency(p99), { tone: p99 >= highLatencyMS && "warn", note: p99 != null && `latest ${samplePeriod()} sample` })
 }
 
-function lastBackup(response) {
+function lastBackup(response, stopped) {
   if (!response) return fact("Last backup", null)
   const [newest] = response.archives.filter(a => a.until).sort((a, b) => a.age_ms - b.age_ms)
   if (!newest) return fact("Last backup", "None")
-  return fact("Last backup", span(newest.age_ms) + " ago", { note: newest.drilled ? "tested " + dateTime(newest.drilled) : "restore not tested" })
-}
-
-const item = (title, detail, extra) => h("li", {}, h("b", {}, title), h("span", { class: "soft" }, detail), extra)
-
-function underReplication({ nodes, shards }) {
-  const affected = shards.filter(isUnderReplicated)
-  if (affected.length === 0) return null
-  const missing = new Set(affected.flatMap(x => x.replicas.filter(r => !r.role).map(r => r.node)))
-  const unreachable = nodes.filter(n => !n.alive && missing.has(n.id)).map(n => n.id)
-  return item(count(affected.length, "under-replicated shard"),
-    unreachable.length > 0 ? `Bring ${list(unreachable)} back online to restore full replication.` : `Replicas are starting on ${list([...missing])}.`)
-}
-
-const movePhases = { begins: "starting", copies: "copying data", changes: "reconfiguring", waits: "waiting" }
-
-function moveTitle(m) {
-  const shard = m.shard ? "Shard " + m.shard : "Meta shard"
-  if (m.to_shard) return `${shard}: move ${count(m.slots, "slot")} to shard ${m.to_shard}`
-  if (m.from && m.to) return `${shard}: move replica from ${m.from} to ${m.to}`
-  if (m.to) return `${shard}: add replica on ${m.to}`
-  return m.from ? `${shard}: move replica off ${m.from}` : shard
-}
-
-function activity(plan, cluster) {
-  const { nodes = [], open = [], policy } = plan.data ?? {}
-  const noted = nodes.filter(n => n.note)
-  const items = [
-    underReplication(cluster),
-    open.slice(0, maxItems).map(m => item(moveTitle(m), sentence([movePhases[m.doing] ?? m.doing, m.why].filter(Boolean).join(": ")),
-      m.of > 0 && h("progress", { max: m.of, value: m.copied, "aria-label": "Data copied" }))),
-    open.length > maxItems && item(count(open.length - maxItems, "more move"), null, commands(["kvctl plan"])),
-    noted.slice(0, maxItems).map(n => item("Node " + n.id, sentence(n.note))),
-    noted.length > maxItems && item(link("nodes", "", count(noted.length - maxItems, "more node"))),
-    cluster.nodes.every(n => n.feature_level > cluster.feature_level) && item("Upgrade ready to finalize",
-      "All nodes are running the new release. Finalizing enables its features and prevents a downgrade.", may("operate") && commands(["kvctl upgrade finish"])),
-  ].flat().filter(Boolean)
-  return card("minor", "Replication status", policy?.paused && "rebalancing paused",
-    items.length > 0 && h("ol", {}, items),
-    pending(plan) ?? (items.length === 0 && hint("No replica or slot moves are pending.")))
+  const age = span(newest.age_ms) + " ago"
+  if (stopped.length > 0) return fact("Last backup", age, { tone: "warn", note: count(stopped.length, "backup") + " stopped" })
+  return fact("Last backup", age, { note: newest.drilled ? "tested " + dateTime(newest.drilled) : "restore not tested" })
 }
 
 // missingMetrics names the nodes that the charts do not fully cover.

@@ -7,7 +7,7 @@ import { decodeName } from "./names.js"
 /**
  * @typedef {{ user: string, roles: string[], "rights": string[], mode: string, tls: boolean, read_only?: boolean }} Caller
  * @typedef {{ kind: string, prefix: string, exact: boolean }} Grant
- * @typedef {"read" | "write" | "lock" | "queue" | "view" | "operate" | "backup" | "admin"} Permission
+ * @typedef {"read" | "write" | "create" | "lock" | "queue" | "view" | "operate" | "backup" | "admin"} Permission
  */
 
 const viewers = ["view", "operate", "admin"]
@@ -53,7 +53,7 @@ function grantsOf(caller, kind) {
 }
 
 /** @type {(permission: Permission) => Grant[]} */
-const usableGrants = permission => !known || (known.read_only && ["write", "lock"].includes(permission)) ? [] : grantsOf(known, permission)
+const usableGrants = permission => !known || (known.read_only && ["write", "create", "lock"].includes(permission)) ? [] : grantsOf(known, permission)
 
 /**
  * queuePrefix returns the prefix of a queue's keys.
@@ -84,6 +84,16 @@ export const mayAll = (permission, prefix = "") => usableGrants(permission).some
  * @type {(permission: Permission, prefix?: string) => boolean}
  */
 export const maySome = (permission, prefix = "") => mayAll(permission, prefix) || usableGrants(permission).some(g => g.prefix.startsWith(prefix))
+
+/**
+ * mayCreateSome reports whether the viewer may create any key with a prefix. A producer's permission on a queue does not count.
+ * @type {(prefix: string) => boolean}
+ */
+export const mayCreateSome = prefix => maySome("write", prefix)
+  || usableGrants("create").some(g => !/^queue\/[^{]*\{/.test(g.prefix) && (g.prefix.startsWith(prefix) || (!g.exact && prefix.startsWith(g.prefix))))
+
+/** @type {() => boolean} */
+export const isReadOnly = () => Boolean(known?.read_only)
 
 /**
  * none returns the text for an empty list of things, such as "locks". It claims that there are none only if the viewer sees all.

@@ -1,6 +1,6 @@
 // The overview's map of nodes and shards.
 
-import { badge, nodeStatus, shardStatus, worstFirst } from "./cluster.js"
+import { badge, isStarting, nodeStatus, shardStatus, worstFirst } from "./cluster.js"
 import { card, h, link, s, state } from "./dom.js"
 import { latency, percent, whole } from "./units.js"
 
@@ -16,14 +16,16 @@ const symbols = {
   leader: () => s("rect", { x: 2, y: 2, width: 16, height: 16, rx: 4, class: "full" }),
   follower: () => s("rect", { x: 3, y: 3, width: 14, height: 14, rx: 3.5, class: "hollow" }),
   learner: () => s("rect", { x: 3, y: 3, width: 14, height: 14, rx: 3.5, class: "hollow dashed" }),
+  starting: () => s("circle", { cx: 10, cy: 10, r: 6.5, class: "hollow dashed" }),
   "replica unreachable": () => s("path", { d: "M4.5 4.5l11 11M15.5 4.5l-11 11", class: "lost" }),
 }
 const symbol = role => s("svg", { class: "replica", viewBox: "0 0 20 20", role: "img", "aria-label": role }, s("title", {}, role), symbols[role]())
 
-function roleOf(shard, node) {
+function roleOf(shard, member) {
+  const node = member.id
   const r = shard.replicas.find(r => r.node === node) ?? shard.copies.find(r => r.node === node)
   if (!r) return null
-  if (!r.role) return "replica unreachable"
+  if (!r.role) return isStarting(shard, r, [member]) ? "starting" : "replica unreachable"
   if (shard.leader === node) return "leader"
   return shard.copies.includes(r) ? "learner" : "follower"
 }
@@ -34,13 +36,13 @@ function matrix(nodes, shards) {
   const rows = nodes.map(n => h("tr", {},
     h("th", { scope: "row" }, link("nodes", n.id), n.member?.zone && h("span", { class: "soft extra" }, " " + n.member.zone)),
     h("td", {}, badge(nodeStatus(n))),
-    shards.map(x => replica(roleOf(x, n.id))),
+    shards.map(x => replica(roleOf(x, n))),
     metric(n.metrics?.cpu, percent), metric(n.metrics?.disk_share, percent), metric(n.metrics?.slow_sync_ms, latency)))
-  const roles = new Set(nodes.flatMap(n => shards.map(x => roleOf(x, n.id))))
+  const roles = new Set(nodes.flatMap(n => shards.map(x => roleOf(x, n))))
   return card(shards.length > maxNarrowColumns ? "all" : "major", "Replica placement", "one column per shard",
     h("div", { class: "wide" }, h("table", { class: "grid" },
       h("thead", {}, h("tr", {}, h("th", { scope: "col" }, "Node"), h("th", { scope: "col" }, "Status"),
-        shards.map(x => h("th", { scope: "col", class: "shard", title: "Shard " + x.id }, String(x.id))),
+        shards.map(x => h("th", { scope: "col", class: x.leaving ? "shard leaving" : "shard", title: `Shard ${x.id}: ${shardStatus(x).label}` }, String(x.id))),
         ["CPU", "Disk used", "fsync"].map(title => h("th", { scope: "col", class: "number extra" }, title)))),
       h("tbody", {}, rows))),
     h("p", { class: "key soft" }, Object.keys(symbols).filter(role => roles.has(role)).map(role => h("span", {}, symbol(role), role))))

@@ -69,8 +69,8 @@ async function cachedInstances(readable, datacenter, service, signal) {
 }
 
 function listCard(datacenter, instances) {
-  const services = [...Map.groupBy(instances, i => i.service)].map(([service, own]) => ({
-    datacenter, service, instances: own, status: worstOf(own), tags: [...new Set(own.flatMap(i => i.tags))],
+  const services = [...Map.groupBy(instances, i => i.service)].map(([, own]) => ({
+    datacenter, service: own[0].spelling, instances: own, status: worstOf(own), tags: [...new Set(own.flatMap(i => i.tags))],
   }))
   return serviceTable(worstFirst(services, statusOf), "", null, none("services", mayAll("read", rootOf(datacenter))))
 }
