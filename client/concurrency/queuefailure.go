@@ -3,6 +3,7 @@ package concurrency
 import (
 	"cmp"
 	"context"
+	"strings"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/proto/level"
@@ -72,7 +73,18 @@ func (q *Queue) failureOf(d *delivery, holder string) queue.Failure {
 	case cause.Reason != "" && d.Reason == "":
 		return cause
 	case cause.Reason != "" && isByOperator:
-		return queue.Failure{Reason: storedReason(d.Reason + ": " + cause.Reason), Worker: cause.Worker}
+		return queue.Failure{Reason: reasonWithCause(d.Reason, cause.Reason), Worker: cause.Worker}
 	}
 	return queue.Failure{Reason: storedReason(d.Reason), Worker: cmp.Or(holder, q.worker)}
+}
+
+// reasonWithCause returns an operator's reason, followed by the last error of the job. If they exceed MaxReasonSize, it shortens the error
+// in the middle, because a command prints its error last.
+func reasonWithCause(reason, cause string) string {
+	const separator, gap = ": ", "…"
+	half := (MaxReasonSize - len(reason+separator+gap)) / 2
+	if len(reason+separator+cause) > MaxReasonSize && half > 0 {
+		cause = strings.ToValidUTF8(cause[:half], "") + gap + strings.ToValidUTF8(cause[len(cause)-half:], "")
+	}
+	return storedReason(reason + separator + cause)
 }

@@ -320,8 +320,8 @@ func (q *Queue) findMessages(read queue.Reader, ids []string) (found []cancelTar
 		position := queue.PositionOf(m.ID)
 		for _, lookup := range slices.Compact([]string{position, queue.PushID(position)}) {
 			for _, id := range wanted[lookup] {
-				if other, ok := firstMatch[id]; ok { // stored messages may have only 32 random bits
-					ambiguous = fmt.Errorf("%w: several messages have the ID %s: use %s or %s instead", client.ErrInvalid, id, other, m.ID)
+				if other, ok := firstMatch[id]; ok {
+					ambiguous = ambiguousID(id, other, m.ID)
 				}
 				firstMatch[id] = m.ID
 				found = append(found, cancelTarget{id: id, keys: []string{m.Key}, modRevision: m.ModRevision})
@@ -331,6 +331,11 @@ func (q *Queue) findMessages(read queue.Reader, ids []string) (found []cancelTar
 	})
 	slices.Reverse(found)
 	return found, cmp.Or(err, ambiguous)
+}
+
+// ambiguousID returns the error for a push ID that two messages have. Those of stored messages may have only 32 random bits.
+func ambiguousID(id, first, second string) error {
+	return fmt.Errorf("%w: several messages have the ID %s: use %s or %s instead", client.ErrInvalid, id, first, second)
 }
 
 // findMessage is findMessages for one ID. Errors: ErrNoMessage.

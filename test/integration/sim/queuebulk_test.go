@@ -291,6 +291,49 @@ func TestQueueBulkExactlyOnce(t *testing.T) {
 			noError(t, errors.Join(err, q.Nack(ctx, popJob(t, q, "").ID)))
 		})
 		wantQueueDepth(t, q, concurrency.Depth{Waiting: 298, Dead: 2})
+		_, err = q.Purge(ctx)
+		noError(t, err)
+
+		// Unlike the ID in a list, a push ID also matches the letter of a job that has died again.
+		ids = storeDeadLetters(t, cl, "jobs", 300, nil /* payload */, func(i int) string { return fmt.Sprint(i) })
+		_, err = q.PushJob(ctx, "7", nil, concurrency.PushDelay(time.Hour))
+		noError(t, err)
+		failAgain := func() { noError(t, q.Nack(ctx, popJob(t, q, "").ID)) }
+		sendRepeatedly("dead/retry", jsonObject{"ids": pushIDsOf(ids[1:])}, jsonapi.EndedDeadLetters{Count: 298, NameInUse: ids[7:8]}, failAgain)
+		sendRepeatedly("dead/retry", jsonObject{"ids": pushIDsOf(ids[:1])}, jsonapi.EndedDeadLetters{Count: 1, NameInUse: []string{}}, failAgain)
+		wantQueueDepth(t, q, concurrency.Depth{Waiting: 297, Delayed: 1, Dead: 3})
+	})
+}
+
+func pushIDsOf(positions []string) (ids []string) {
+	for _, position := range positions {
+		ids = append(ids, queue.PushID(position))
+	}
+	return ids
+}
+
+// TestDeadLettersByPushID: a push ID selects a job's dead letter, and nothing while the job is in another state.
+func TestDeadLettersByPushID(t *testing.T) {
+	withQueueConfig(t, Config{Nodes: 1, Shards: 1}, func(t *testing.T, c *Cluster, s *concurrency.Session) {
+		ctx, q := t.Context(), s.Queue("jobs", concurrency.MaxAttempts(1))
+		ids := storeDeadLetters(t, s.Client(), "jobs", 3, nil /* payload */, nil /* name */)
+		pushIDs := pushIDsOf(ids)
+
+		res, err := q.RetryDeadLetters(ctx, concurrency.DeadSet{IDs: []string{pushIDs[0], ids[0], ids[1]}})
+		wantDeadResult(t, res, err, 2)
+		res, err = q.DropDeadLetters(ctx, concurrency.DeadSet{IDs: pushIDs[:2]})
+		wantDeadResult(t, res, err, 0)
+		keyedRequest{key: "drop", line: "DELETE queues/jobs/dead/" + pushIDs[0]}.wantReason(t, c, http.StatusNotFound, "not_found")
+		keyedRequest{key: "retry", line: "POST queues/jobs/dead/" + pushIDs[2] + "/retry"}.want(t, c, "n1", http.StatusOK)
+		wantQueueDepth(t, q, concurrency.Depth{Waiting: 3})
+
+		seen, err := q.Stats(ctx)
+		noError(t, err)
+		noError(t, q.Nack(ctx, popJob(t, q, "").ID))
+		res, err = q.DropDeadLetters(ctx, concurrency.DeadSet{IDs: pushIDs, UpToRevision: &seen.Revision})
+		wantDeadResult(t, res, err, 0)
+		res, err = q.DropDeadLetters(ctx, concurrency.DeadSet{IDs: pushIDs})
+		wantDeadResult(t, res, err, 1)
 	})
 }
 

@@ -49,7 +49,7 @@ func newDeadLetterCommand(a *cli.App, name, short, doneText string, action deadL
 	cmd := &cobra.Command{
 		Use:   name + " NAME ID...",
 		Short: short,
-		Long: short + ". Specify IDs from 'kvctl queue dead list', or use --all.\n" + readIDsHelp + "\n\n" +
+		Long: short + ". Specify IDs from 'kvctl queue dead list' or push IDs, or use --all.\n" + readIDsHelp + "\n\n" +
 			"Exits with status 4 if no dead letters match.",
 		Example: strings.ReplaceAll("  kvctl queue dead VERB jobs --all\n  kvctl queue dead VERB jobs - <ids.txt", "VERB", name),
 		Args:    cli.UsageArgs(cobra.MinimumNArgs(1)),
