@@ -109,8 +109,7 @@ func statusMetrics(all []queueSeries, caller *authz.Caller) []prometheus.Collect
 		Help: "Failing queues, by the first 200 bytes of their last error. A node names up to 10, if the scraper may read their dead letters.",
 	}, []string{"queue", "prefix"})
 
-	late := []queue.Status{queue.StatusPaused, queue.StatusNoWorker, queue.StatusFailing, queue.StatusBehind}
-	for _, status := range late {
+	for _, status := range lateStatuses {
 		statuses.WithLabelValues(otherQueues, string(status))
 	}
 	otherErrors := lastErrors.WithLabelValues(otherQueues, otherQueues)
@@ -118,7 +117,7 @@ func statusMetrics(all []queueSeries, caller *authz.Caller) []prometheus.Collect
 	namedErrors := 0
 	for i := range all {
 		s := &all[i]
-		if slices.Contains(late, s.status) {
+		if slices.Contains(lateStatuses, s.status) {
 			statuses.WithLabelValues(s.label, string(s.status)).Inc()
 		}
 		switch {
@@ -132,6 +131,8 @@ func statusMetrics(all []queueSeries, caller *authz.Caller) []prometheus.Collect
 	}
 	return []prometheus.Collector{statuses, lastErrors}
 }
+
+var lateStatuses = []queue.Status{queue.StatusPaused, queue.StatusNoWorker, queue.StatusFailing, queue.StatusBehind}
 
 // The indexes of queueSeries.ages.
 const (

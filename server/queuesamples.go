@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	dto "github.com/prometheus/client_model/go"
@@ -25,6 +26,36 @@ var queueFigures = map[string]func(s *queueSeries) float64{
 	"kvd_queue_paused_seconds":       func(s *queueSeries) float64 { return s.ages[agePaused].Seconds() },
 	"kvd_queue_no_worker_seconds":    func(s *queueSeries) float64 { return s.ages[ageNoWorker].Seconds() },
 	"kvd_queue_failing_seconds":      func(s *queueSeries) float64 { return s.ages[ageFailing].Seconds() },
+
+	// These have no time series.
+	"queues_paused":    ageWithStatus(queue.StatusPaused, agePaused),
+	"queues_no_worker": ageWithStatus(queue.StatusNoWorker, ageNoWorker),
+	"queues_failing":   ageWithStatus(queue.StatusFailing, ageFailing),
+	"queues_behind":    ageWithStatus(queue.StatusBehind, ageWaiting),
+}
+
+// ageWithStatus returns a metric that is above 0 for exactly the queues with a status.
+func ageWithStatus(status queue.Status, age int) func(*queueSeries) float64 {
+	return func(s *queueSeries) float64 {
+		if s.status != status {
+			return 0
+		}
+		return max(s.ages[age], time.Millisecond).Seconds()
+	}
+}
+
+// countLateQueues returns the number of queues with each status but ok. It names none, so every caller gets it.
+func countLateQueues(all []queueSeries) (out []*kvdpb.ObjectSample) {
+	counts := map[queue.Status]float64{}
+	for i := range all {
+		counts[all[i].status]++
+	}
+	for _, status := range lateStatuses {
+		if counts[status] > 0 {
+			out = append(out, &kvdpb.ObjectSample{Figure: "late_queues", Name: []byte(status), Value: counts[status]})
+		}
+	}
+	return out
 }
 
 // sampledMetrics returns the metrics from which the node keeps samples for its findings.
@@ -38,13 +69,15 @@ func (n *Node) sampledMetrics() prometheus.GathererFunc {
 	}
 }
 
-// queueSamples returns the queues with the highest values in the newest sample, of those whose names the caller may see.
+// queueSamples returns the queues with the highest values in the newest sample, of those whose names the caller may see, and
+// the numbers of late queues.
 func (n *Node) queueSamples(caller *authz.Caller) (out []*kvdpb.ObjectSample) {
 	all := n.sampledQueues.Load()
 	if all == nil {
 		return nil
 	}
 
+	out = countLateQueues(*all)
 	for figure, valueOf := range queueFigures {
 		var visible []*queueSeries
 		for i := range *all {

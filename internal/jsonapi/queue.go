@@ -45,6 +45,8 @@ type ListedMessage struct {
 	Worker   string `json:"worker,omitempty"`    // that has a taken message
 	Expired  bool   `json:"expired,omitempty"`   // its visibility timeout has expired
 	FailedBy string `json:"failed_by,omitempty"` // the worker of the failure that Reason describes
+	// ReasonSummary is set if Reason has several lines; see SummarizeReason.
+	ReasonSummary string `json:"reason_summary,omitempty"`
 }
 
 // Messages is a page of the messages in one state.
@@ -67,11 +69,12 @@ func NewMessages(page concurrency.MessagePage, form ValueForm) Messages {
 // NewListedMessage converts a message of a page.
 func NewListedMessage(m concurrency.ListedMessage, form ValueForm) ListedMessage {
 	listed := ListedMessage{
-		Message:  NewMessage(&m.Message, form),
-		Since:    m.Since.UTC().Format(time.RFC3339),
-		Worker:   m.Worker,
-		Expired:  m.Expired,
-		FailedBy: m.FailedBy,
+		Message:       NewMessage(&m.Message, form),
+		Since:         m.Since.UTC().Format(time.RFC3339),
+		Worker:        m.Worker,
+		Expired:       m.Expired,
+		FailedBy:      m.FailedBy,
+		ReasonSummary: summaryField(m.Reason),
 	}
 	if !m.Due.IsZero() {
 		listed.Due = m.Due.UTC().Format(time.RFC3339)
@@ -145,11 +148,13 @@ type QueueHealth struct {
 	LastError string                  `json:"last_error,omitempty"`
 	FailedBy  string                  `json:"failed_by,omitempty"`
 	FailedAt  string                  `json:"failed_at,omitempty"` // in RFC 3339
+	// LastErrorSummary is set if LastError has several lines; see SummarizeReason.
+	LastErrorSummary string `json:"last_error_summary,omitempty"`
 }
 
 // NewQueueHealth converts the health of a queue.
 func NewQueueHealth(h concurrency.QueueHealth) QueueHealth {
-	out := QueueHealth{Status: h.Status, LastError: h.LastError, FailedBy: h.FailedBy}
+	out := QueueHealth{Status: h.Status, LastError: h.LastError, FailedBy: h.FailedBy, LastErrorSummary: summaryField(h.LastError)}
 	if !h.FailedAt.IsZero() {
 		out.FailedAt = h.FailedAt.UTC().Format(time.RFC3339)
 	}

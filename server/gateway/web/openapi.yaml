@@ -1115,21 +1115,38 @@ components:
     Locks: {type: object, required: [locks], properties: {locks: {type: array, items: {$ref: "#/components/schemas/Lock"}}}}
     Granted: {type: object, required: [lock, token, lease], properties: {lock: {type: string}, token: {type: integer, format: int64}, lease: {type: string}, waiting: {type: boolean, description: Set with status 202}}}
     Released: {type: object, required: [released], properties: {released: {type: integer, format: int64}}}
-    Depth: {type: object, required: [waiting, taken, dead], properties: {waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}, status: {$ref: "#/components/schemas/QueueStatus"}, last_error: {type: string, description: "Why a job that will be retried has failed, or in a failing queue, a dead letter"}, failed_by: {type: string, description: The worker of that failure}, failed_at: {type: string, description: The time of that failure (RFC 3339)}, revision: {type: integer, format: int64, description: "As up_to_revision, it limits a bulk operation to the messages that are counted here"}}}
+    Depth: {type: object, required: [waiting, taken, dead], properties: {waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}, status: {$ref: "#/components/schemas/QueueStatus"}, last_error: {type: string, description: "Why a job that will be retried has failed, or in a failing queue, a dead letter"}, last_error_summary: {type: string, description: "The line of last_error that names the error, if it has several"}, failed_by: {type: string, description: The worker of that failure}, failed_at: {type: string, description: The time of that failure (RFC 3339)}, revision: {type: integer, format: int64, description: "As up_to_revision, it limits a bulk operation to the messages that are counted here"}}}
     QueueStatus: {type: string, enum: [paused, no_worker, failing, behind, ok], description: "Why the queue is late, or ok"}
+    LateCounts: {type: object, description: The number of late queues with each status, properties: {failing: {type: integer, format: int64}, no_worker: {type: integer, format: int64}, behind: {type: integer, format: int64}, paused: {type: integer, format: int64}}}
+    QueuePrefix:
+      type: object
+      required: [prefix, total, worst]
+      properties:
+        prefix: {type: string, description: "It ends with a slash, colon, dot, hyphen or underscore"}
+        total: {type: integer, format: int64, description: The queues with the prefix}
+        total_waiting: {type: integer, format: int64}
+        total_delayed: {type: integer, format: int64}
+        total_taken: {type: integer, format: int64}
+        total_dead: {type: integer, format: int64}
+        late: {$ref: "#/components/schemas/LateCounts"}
+        worst: {allOf: [{$ref: "#/components/schemas/Depth"}, {type: object, required: [queue], properties: {queue: {type: string}, queue_base64: {type: string}}}]}
     Queues:
       type: object
       required: [queues, more]
       properties:
         more: {type: boolean}
         next_token: {type: string}
-        total: {type: integer, format: int64, description: "The queues on all pages. Like the next three, only with contains or sort"}
+        total: {type: integer, format: int64, description: "The queues on all pages. Like the next seven, only with contains or sort"}
         total_waiting: {type: integer, format: int64, description: Their waiting messages}
+        total_delayed: {type: integer, format: int64, description: Their delayed messages}
+        total_taken: {type: integer, format: int64, description: Their taken messages}
         total_dead: {type: integer, format: int64, description: Their dead letters}
+        late: {$ref: "#/components/schemas/LateCounts"}
+        prefixes: {type: array, items: {$ref: "#/components/schemas/QueuePrefix"}, description: "Up to 10 longer prefixes that at least 10 of them share, worst first"}
         looked: {type: integer, format: int64, description: The queues that the request has examined}
         queues:
           type: array
-          items: {type: object, required: [queue], properties: {queue: {type: string}, queue_base64: {type: string, description: "With contains or sort, set if the name is quoted because it is not UTF-8"}, waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}, status: {$ref: "#/components/schemas/QueueStatus"}, last_error: {type: string, description: "Why a job that will be retried has failed, or in a failing queue, a dead letter"}, failed_by: {type: string, description: The worker of that failure}, failed_at: {type: string, description: The time of that failure (RFC 3339)}, revision: {type: integer, format: int64, description: "As up_to_revision, it limits a bulk operation to the messages that are counted here"}}}
+          items: {type: object, required: [queue], properties: {queue: {type: string}, queue_base64: {type: string, description: "With contains or sort, set if the name is quoted because it is not UTF-8"}, waiting: {type: integer, format: int64}, taken: {type: integer, format: int64}, dead: {type: integer, format: int64}, delayed: {type: integer, format: int64}, paused: {type: boolean}, oldest_age_s: {type: integer, format: int64, description: The seconds that the oldest available message has waited}, status: {$ref: "#/components/schemas/QueueStatus"}, last_error: {type: string, description: "Why a job that will be retried has failed, or in a failing queue, a dead letter"}, last_error_summary: {type: string, description: "The line of last_error that names the error, if it has several"}, failed_by: {type: string, description: The worker of that failure}, failed_at: {type: string, description: The time of that failure (RFC 3339)}, revision: {type: integer, format: int64, description: "As up_to_revision, it limits a bulk operation to the messages that are counted here"}}}
     Message:
       type: object
       required: [id, value_base64, attempts]
@@ -1226,12 +1243,13 @@ components:
         due: {type: string, description: When its delay ends (RFC 3339)}
         worker: {type: string, description: The consumer that has a taken message}
         failed_by: {type: string, description: The worker of the failure that reason describes}
+        reason_summary: {type: string, description: "The line of reason that names the error, if it has several"}
         next_revision: {type: integer, format: int64, description: "When its next job was put, if it has one"}
     Messages:
       type: object
       required: [messages, more]
       properties:
-        messages: {type: array, items: {allOf: [{$ref: "#/components/schemas/Message"}, {type: object, properties: {priority: {type: integer, format: int64}, name: {type: string, description: The name of the job}, reason: {type: string, description: Why its last attempt has failed}, since: {type: string, description: When the message entered its state (RFC 3339)}, due: {type: string, description: When its delay ends (RFC 3339)}, worker: {type: string, description: The consumer that has a taken message}, expired: {type: boolean, description: The visibility timeout of a taken message has expired}, failed_by: {type: string, description: The worker of the failure that reason describes}, size: {type: integer, format: int64, description: "The bytes of the whole value, with preview"}}}]}}
+        messages: {type: array, items: {allOf: [{$ref: "#/components/schemas/Message"}, {type: object, properties: {priority: {type: integer, format: int64}, name: {type: string, description: The name of the job}, reason: {type: string, description: Why its last attempt has failed}, since: {type: string, description: When the message entered its state (RFC 3339)}, due: {type: string, description: When its delay ends (RFC 3339)}, worker: {type: string, description: The consumer that has a taken message}, expired: {type: boolean, description: The visibility timeout of a taken message has expired}, failed_by: {type: string, description: The worker of the failure that reason describes}, reason_summary: {type: string, description: "The line of reason that names the error, if it has several"}, size: {type: integer, format: int64, description: "The bytes of the whole value, with preview"}}}]}}
         looked: {type: integer, format: int64, description: "The messages that the request has examined, with contains"}
         looked_bytes: {type: integer, format: int64, description: Their size}
         next_token: {type: string, description: Set if there are more messages}
@@ -1453,6 +1471,16 @@ components:
       properties:
         cluster: {$ref: "#/components/schemas/Cluster"}
         notices: {type: array, items: {type: string}, description: "The warnings that belong to no alert, each with all nodes that report it"}
+        late_queues:
+          type: array
+          description: The queues that are late in the newest sample, by status
+          items:
+            type: object
+            required: [status, queues, others]
+            properties:
+              status: {$ref: "#/components/schemas/QueueStatus"}
+              queues: {type: array, description: The worst of those that the caller may see, items: {type: object, required: [queue, seconds], properties: {queue: {type: string}, queue_base64: {type: string}, seconds: {type: integer, format: int64, description: "How long it has had the status, or if it is behind, how long its oldest job has waited"}}}}
+              others: {type: integer, format: int64, description: A lower bound for the number of the rest}
         findings:
           type: array
           items:

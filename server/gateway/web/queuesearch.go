@@ -21,6 +21,7 @@ var queueRanks = map[string]func(*concurrency.QueueStats) int64{
 	"delayed": func(s *concurrency.QueueStats) int64 { return int64(s.Delayed) },
 	"taken":   func(s *concurrency.QueueStats) int64 { return int64(s.Taken) },
 	"dead":    func(s *concurrency.QueueStats) int64 { return int64(s.Dead) },
+	"status":  rankByStatus,
 	// An age would grow between two pages.
 	"oldest_age_s": func(s *concurrency.QueueStats) int64 {
 		if s.WaitingSince.IsZero() {
@@ -43,20 +44,27 @@ type rankedQueue struct {
 	depth jsonapi.Depth
 }
 
-// queueMatches is a page of the queues that a search has found. The totals cover all its pages.
+// queueMatches is a page of the queues that a search has found. The totals and the prefixes cover all its pages.
 type queueMatches struct {
-	Queues       []matchedQueue `json:"queues"`
-	More         bool           `json:"more"`
-	NextToken    string         `json:"next_token,omitempty"`
-	Total        int            `json:"total"`
-	TotalWaiting uint64         `json:"total_waiting"`
-	TotalDead    uint64         `json:"total_dead"`
-	Looked       int            `json:"looked"`
+	Queues    []matchedQueue `json:"queues"`
+	More      bool           `json:"more"`
+	NextToken string         `json:"next_token,omitempty"`
+	queueTotals
+	Prefixes []*queuePrefix `json:"prefixes,omitempty"`
+	Looked   int            `json:"looked"`
 }
 
 type matchedQueue struct {
 	jsonapi.Queue
 	QueueBase64 []byte `json:"queue_base64,omitempty"` // set if the name is not UTF-8
+}
+
+func newMatchedQueue(name string, depth jsonapi.Depth) matchedQueue {
+	q := matchedQueue{Queue: jsonapi.Queue{Queue: jsonapi.PrintableName(name), Depth: depth}}
+	if !utf8.ValidString(name) {
+		q.QueueBase64 = []byte(name)
+	}
+	return q
 }
 
 // queueOrder is the value of ?sort=.
@@ -100,7 +108,7 @@ func (c *call) searchQueues(ctx context.Context, limit int) (err error) {
 		order.field, order.descending = strings.CutPrefix(c.textParam("sort"), "-")
 	}
 	if queueRanks[order.field] == nil {
-		return badRequest("sort is %.64q: use queue, waiting, delayed, taken, dead, oldest_age_s or paused, with a - to descend", c.textParam("sort"))
+		return badRequest("sort is %.64q: use queue, status, waiting, delayed, taken, dead, oldest_age_s or paused, with a - to descend", c.textParam("sort"))
 	}
 	var after rankedQueue
 	isFirstPage := c.textParam("token") == ""
@@ -113,15 +121,15 @@ func (c *call) searchQueues(ctx context.Context, limit int) (err error) {
 
 	var out queueMatches
 	var page []rankedQueue
+	prefixes := newPrefixGroups(c.textParam("prefix"))
 	trim := func() {
 		slices.SortFunc(page, order.compare)
 		out.More = out.More || len(page) > limit
 		page = page[:min(len(page), limit)]
 	}
 	out.Looked, err = c.visitQueues(ctx, func(name string, stats concurrency.QueueStats) {
-		out.Total++
-		out.TotalWaiting += stats.Waiting
-		out.TotalDead += stats.Dead
+		out.add(&stats)
+		prefixes.add(name, &stats)
 		q := rankedQueue{rank: queueRanks[order.field](&stats), name: name, depth: jsonapi.NewDepth(stats)}
 		if isFirstPage || order.compare(after, q) < 0 {
 			page = append(page, q)
@@ -137,11 +145,9 @@ func (c *call) searchQueues(ctx context.Context, limit int) (err error) {
 	trim()
 	out.Queues = make([]matchedQueue, len(page))
 	for i, q := range page {
-		out.Queues[i].Queue = jsonapi.Queue{Queue: jsonapi.PrintableName(q.name), Depth: q.depth}
-		if !utf8.ValidString(q.name) {
-			out.Queues[i].QueueBase64 = []byte(q.name)
-		}
+		out.Queues[i] = newMatchedQueue(q.name, q.depth)
 	}
+	out.Prefixes = prefixes.keep(maxListedPrefixes)
 	if out.More {
 		out.NextToken = page[limit-1].token()
 	}

@@ -18,6 +18,7 @@ func TestPortWithoutKeysNamesNone(t *testing.T) {
 		s := openSession(t, cl)
 		defer s.Close(t.Context())
 		fillAllStates(t, s, private, 1)
+		noError(t, s.Queue(private).Pause(t.Context())) // which makes it late
 		for range 100 {
 			put(t, cl, private+"/alice/1", "x")
 			_, err := cl.RangePage(t.Context(), client.Prefix(private+"/alice/"))

@@ -49,7 +49,7 @@ func newQueueDepth(a *cli.App) *cobra.Command {
 				cells = append(cells, string(depth.Status))
 				if depth.LastError != "" {
 					headers = append(headers, "LAST ERROR")
-					cells = append(cells, cli.FormatCell(depth.LastError))
+					cells = append(cells, reasonCell(depth.LastError))
 				}
 				text += lateText(&depth.QueueHealth)
 				return a.PrintRow(jsonapi.NewDepth(depth), headers, cells, text)
@@ -58,13 +58,15 @@ func newQueueDepth(a *cli.App) *cobra.Command {
 	}
 }
 
+func reasonCell(reason string) string { return cli.FormatCell(jsonapi.SummarizeReason(reason)) }
+
 // lateText returns what the plain output adds to the counts of a queue that is late.
 func lateText(h *concurrency.QueueHealth) string {
 	switch {
 	case h.Status == "" || h.Status == concurrency.QueueOK:
 		return ""
 	case h.Status == concurrency.QueueFailing && h.LastError != "":
-		return fmt.Sprintf(" (%s: %s)", h.Status, cli.FormatCell(h.LastError))
+		return fmt.Sprintf(" (%s: %s)", h.Status, reasonCell(h.LastError))
 	}
 	return fmt.Sprintf(" (%s)", h.Status)
 }
@@ -204,5 +206,5 @@ var optionalColumns = []optionalColumn{
 		return ""
 	}},
 	{"FAILED BY", func(m *jsonapi.ListedMessage) string { return m.FailedBy }},
-	{"REASON", func(m *jsonapi.ListedMessage) string { return m.Reason }},
+	{"REASON", func(m *jsonapi.ListedMessage) string { return jsonapi.SummarizeReason(m.Reason) }},
 }

@@ -47,7 +47,7 @@ func printQueues(a *cli.App, list jsonapi.Queues) error {
 	t := a.NewTable("QUEUE", "WAITING", "DELAYED", "TAKEN", "DEAD", "OLDEST", "STATUS", "LAST ERROR")
 	for _, q := range list.Queues {
 		age := time.Duration(q.OldestAge) * time.Second
-		t.AddRow(cli.KeyField(q.Queue), q.Waiting, q.Delayed, q.Taken, q.Dead, age.String(), string(q.Status), cli.FormatCell(q.LastError))
+		t.AddRow(cli.KeyField(q.Queue), q.Waiting, q.Delayed, q.Taken, q.Dead, age.String(), string(q.Status), reasonCell(q.LastError))
 	}
 	err := errors.Join(t.Flush(), a.Stdout.Flush())
 	if list.More {

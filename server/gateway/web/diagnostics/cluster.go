@@ -40,9 +40,11 @@ type Diagnosis struct {
 	Findings []Finding             `json:"findings"`
 	// Notices are the warnings that belong to no alert, such as about a node's configuration.
 	Notices []string `json:"notices"`
+	// LateQueues has an element for each status that a late queue has.
+	LateQueues []LateQueues `json:"late_queues,omitempty"`
 }
 
 // Diagnose returns the diagnosis of a cluster.
 func Diagnose(c *Cluster) Diagnosis {
-	return Diagnosis{Cluster: jsonapi.NewClusterHealth(c.Health), Findings: FindProblems(c), Notices: findNotices(c)}
+	return Diagnosis{Cluster: jsonapi.NewClusterHealth(c.Health), Findings: FindProblems(c), Notices: findNotices(c), LateQueues: findLateQueues(c)}
 }

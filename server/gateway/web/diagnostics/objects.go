@@ -87,6 +87,9 @@ func (c *Cluster) HideQueueNames() {
 		for _, metric := range []string{deadLettersMetric, waitingMetric, runningMetric, pausedMetric, noWorkerMetric, failingMetric} {
 			delete(c.Nodes[i].ByObject, metric)
 		}
+		for _, status := range lateStatuses {
+			delete(c.Nodes[i].ByObject, lateMetric(status))
+		}
 	}
 }
 
@@ -99,10 +102,14 @@ const (
 	failingMetric     = "kvd_queue_failing_seconds"
 )
 
+// highestFirst returns the names of queues, sorted by their values.
+func highestFirst(byQueue map[string]float64) []string {
+	return slices.SortedFunc(maps.Keys(byQueue), func(a, b string) int { return cmp.Or(cmp.Compare(byQueue[b], byQueue[a]), cmp.Compare(a, b)) })
+}
+
 // queueLines returns a line for each queue, highest value first. describe returns the problem of a value.
 func queueLines(byQueue map[string]float64, describe func(float64) string) (lines []line) {
-	highestFirst := func(a, b string) int { return cmp.Or(cmp.Compare(byQueue[b], byQueue[a]), cmp.Compare(a, b)) }
-	for _, queue := range slices.SortedFunc(maps.Keys(byQueue), highestFirst) {
+	for _, queue := range highestFirst(byQueue) {
 		name := jsonapi.PrintableName(queue)
 		l := lineAbout(kindQueue, name, "queue %s: %s", jsonapi.OneLine(name), describe(byQueue[queue]))
 		if name != queue {
