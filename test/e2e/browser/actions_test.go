@@ -92,6 +92,7 @@ func sparesLaterDeadLetters(p queuesPage, proxy *resendingProxy) {
 	p.awaitText(`Retried 5 dead letters of queue "resent".`)
 	p.wantDepth(q, concurrency.Depth{Waiting: 4, Dead: 1})
 
+	p.awaitFact("Dead letters", "1")
 	proxy.clickAround(p, "Drop all", failOne)
 	p.awaitText(`Dropped 1 dead letter of queue "resent".`)
 	p.wantDepth(q, concurrency.Depth{Waiting: 3, Dead: 1})
@@ -107,6 +108,69 @@ func sparesLaterDeadLetters(p queuesPage, proxy *resendingProxy) {
 	p.click("Cancel")
 	p.awaitText("Canceled job")
 	p.wantDepth(q, concurrency.Depth{Waiting: 2})
+}
+
+// confirmAfter makes the page send requests while its next question is open, and then confirm. js sends them with send.
+func (p queuesPage) confirmAfter(js string) {
+	p.eval(`window.confirm = text => {
+		const send = (method, path, body) => {
+			const request = new XMLHttpRequest()
+			request.open(method, "../v1/queues/" + path, false)
+			request.send(body)
+			return JSON.parse(request.responseText)
+		}
+		window.question = text
+		` + js + `
+		return true
+	}`)
+}
+
+// TestActionsSpareWhatWasNotShown: an action leaves the dead letters and the next job that appear while its question is open.
+func TestActionsSpareWhatWasNotShown(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Dir: inmemory.TempDir(t)})
+	p := openQueuesPage(t, c.Client(), "http://"+c.Node(0).HTTPAddr+"/ui/#/")
+	ctx, q := p.t.Context(), p.withDeadLetters("open", 3)
+	p.pushMany(42, func(tx *client.Tx, _ int) error { return q.PushTx(tx, nil) })
+	failMore := func(count int) {
+		p.confirmAfter(fmt.Sprintf(`const { messages } = send("POST", "open/batch/pop?count=%d")
+			send("POST", "open/settle", JSON.stringify({ jobs: messages.map(({ id }) => ({ id, outcome: "fail", max_attempts: 1 })) }))`, count))
+	}
+	p.showQueue("open")
+	p.click("Dead letters")
+	p.awaitFact("Dead letters", "3")
+
+	failMore(40)
+	p.click("Drop all")
+	p.awaitText(`Dropped 3 dead letters of queue "open".`)
+	p.awaitTrue(`question.includes("has 3 dead letters")`)
+	p.wantDepth(q, concurrency.Depth{Waiting: 2, Dead: 40})
+
+	p.awaitFact("Dead letters", "40")
+	failMore(2)
+	p.click("Retry all")
+	p.awaitText(`Retried 40 dead letters of queue "open".`)
+	p.wantDepth(q, concurrency.Depth{Waiting: 40, Dead: 2})
+
+	q = p.queue("running")
+	_, err := q.PushJob(ctx, "page", nil)
+	noError(p.t, err)
+	_, err = q.Pop(ctx)
+	noError(p.t, err)
+	for _, page := range []struct{ route, text string }{{"queue/running", "web-1:4711"}, {"job/running/name=page", "Release it"}} {
+		p.goTo(p.ui + page.route)
+		p.awaitText(page.text)
+		p.confirmAfter(`send("PUT", "running/job?job=page", "unseen")`)
+		p.click("Cancel")
+		p.awaitText("the job has got a next job meanwhile")
+		p.eval(`document.querySelector(".results").replaceChildren()`)
+		p.wantDepth(q, concurrency.Depth{Taken: 1, Delayed: 1})
+	}
+	p.awaitRefresh()
+	p.answerQuestions(true)
+	p.click("Cancel")
+	p.awaitText(`Canceled job "page".`)
+	p.wantDepth(q, concurrency.Depth{})
 }
 
 // reportsResentRelease: a release that has succeeded is not reported as a failure.
@@ -132,15 +196,23 @@ func sparesReplacedNextJob(p queuesPage, _ *resendingProxy) {
 	p.goTo(p.ui + "job/successors/name=page")
 	p.awaitFact("State", "Next job")
 
-	p.eval(`window.confirm = () => {
-		const request = new XMLHttpRequest()
-		request.open("PUT", "../v1/queues/successors/job?job=page", false)
-		request.send("unseen")
-		return true
-	}`)
+	p.confirmAfter(`send("PUT", "successors/job?job=page", "unseen")`)
 	p.click("Cancel")
 	p.awaitText(`Failed to cancel job "page".`)
 	p.wantDepth(q, concurrency.Depth{Waiting: 1})
+
+	m, err = q.Pop(ctx)
+	noError(p.t, err)
+	_, err = q.PutJob(ctx, "page", []byte("shown again"))
+	noError(p.t, err)
+	noError(p.t, q.Ack(ctx, m.ID))
+	p.goTo(p.ui + "job/successors/name=page")
+	p.awaitText("shown again")
+	p.awaitFact("State", "Next job")
+	p.answerQuestions(true)
+	p.click("Cancel")
+	p.awaitText(`Canceled job "page".`)
+	p.wantDepth(q, concurrency.Depth{})
 }
 
 // reachesQueuesNamedWithDots: in a path, such a name would lead to other queues.

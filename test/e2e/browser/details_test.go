@@ -101,7 +101,7 @@ func TestQueueAndLeasePages(t *testing.T) {
 	page.awaitColumn("Message", "reminder")
 	page.checkFit("queue")
 
-	page.click("Queues")
+	page.click("Locks and queues")
 	page.awaitText("key login")
 	page.checkFit("leases")
 	page.eval(`[...document.querySelectorAll("[data-head=Lease]")].at(-1).querySelector("a").click()`)

@@ -198,7 +198,7 @@ func TestFindingLinks(t *testing.T) {
 		"KvdNoSpare":      "all shards: one failure away from losing quorum · [#/shards/ Shards]",
 		"KvdTokenExpires": "[#/nodes/n1 n1]: token a1B2c3D4e5 of user [#/access/cart cart] expires",
 		"KvdLeaseLimit":   "the limit of 2 leases in shard [#/shards/2 2]:",
-		"KvdDeadLetters":  "queue [#/queue/queue queue]: 3 dead letters; other queues: 2 dead letters · [#/waits/ Queues]",
+		"KvdDeadLetters":  "queue [#/queue/queue?state=dead queue]: 3 dead letters; other queues: 2 dead letters · [#/queues/ Queues]",
 		"KvdBackupOld":    "[#/backups/s3%3A%2F%2Fold s3://old]: the latest",
 		"KvdMirrorBehind": "standby [#/backups/west west] is",
 	}

@@ -47,6 +47,13 @@ func (p *tab) filterTable(title, text string) {
 	p.eval(fmt.Sprintf(`{ const e = %s.querySelector("[type=search]"); e.value = %s; e.dispatchEvent(new Event("input")) }`, tableJS(title), quoteJS(text)))
 }
 
+// sortTable clicks the heading of a column, which must be visible.
+func (p *tab) sortTable(title, heading string) {
+	p.t.Helper()
+	p.awaitTrue(fmt.Sprintf(`{ const e = [...%s?.querySelectorAll(".sort") ?? []].find(e => e.checkVisibility() && e.innerText === %s); e?.click(); e != null }`,
+		tableJS(title), quoteJS(heading)))
+}
+
 // pageTable clicks Next in a list.
 func (p *tab) pageTable(title string) {
 	p.t.Helper()
@@ -236,4 +243,18 @@ func TestLocksOfOtherUsers(t *testing.T) {
 	page.eval(`window.confirm = () => true`)
 	page.click("Release")
 	page.awaitText("No client holds this lock.")
+}
+
+// TestLockFilter: the filter selects every lock that contains its text, and lists the one with that name first.
+func TestLockFilter(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Dir: inmemory.TempDir(t)})
+	for _, name := range []string{"all-emails", "emails", "emails-eu", "emails/tenant-1", "sms"} {
+		requestLock(t, c.Client(), name, client.LockRequest{})
+	}
+	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/waits")
+	page.awaitInTable("Locks", "sms")
+	page.filterTable("Locks", "emails")
+	page.awaitCells("Locks", "Lock", "emails", "all-emails", "emails-eu", "emails/tenant-1")
+	page.checkFit("filtered locks")
 }

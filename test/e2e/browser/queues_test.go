@@ -146,11 +146,11 @@ func findsQueueWithDeadLetters(p queuesPage) {
 		noError(p.t, p.queue(name).Push(p.t.Context(), []byte("for "+name[:3])))
 	}
 
-	p.click("Waiting")
-	p.awaitFirstCell("Queue", "tenant-9000")
 	p.awaitText("1–25 of 10,003")
+	p.sortTable("Queues", "Waiting")
+	p.awaitFirstCell("Queue", "tenant-9000")
 	p.awaitFact("Dead letters", "1")
-	p.click("Dead letters")
+	p.sortTable("Queues", "Dead letters")
 	p.awaitFirstCell("Queue", "tenant-7777")
 	p.checkFit("queues")
 	p.click("Next")
@@ -190,10 +190,11 @@ func reachesAllDeadLetters(p queuesPage) {
 
 	p.answerQuestions(true)
 	p.click("Pause")
-	p.awaitFact("Delivery", "Paused")
+	p.awaitFact("Status", "Paused")
 	p.wantDepth(q, concurrency.Depth{Dead: 10_000, Paused: true})
 	p.click("Resume")
-	p.awaitFact("Delivery", "Active")
+	p.awaitText(`Resumed queue "mail/out".`)
+	p.wantDepth(q, concurrency.Depth{Dead: 10_000})
 	p.click("Retry all")
 	p.awaitText(`Retried 10,000 dead letters of queue "mail/out".`)
 	p.wantDepth(q, concurrency.Depth{Waiting: 10_000})
@@ -329,7 +330,7 @@ func followsNamedJob(p queuesPage) {
 	p.awaitText("This job is no longer in the queue")
 	p.checkFit("finished job")
 	p.click("Show the job that has its name now")
-	p.awaitFact("Due", "in 3 h")
+	p.awaitTrue(`/Due\sin 3 h (30|2\d) min/.test(document.body.innerText)`)
 	p.awaitText("newest")
 	p.click("Cancel")
 	p.awaitText(`Canceled job "page/17".`)
@@ -373,6 +374,24 @@ func followsUnnamedJob(p queuesPage) {
 	p.wantDepth(companion, concurrency.Depth{})
 }
 
+// queueGrants returns what 'kvctl role grant' grants for a permission on a queue.
+func queueGrants(permission, queue string) (grants []client.Permission) {
+	for _, g := range kvdpb.QueueGrants(permission, queue) {
+		grants = append(grants, client.Permission{Kind: g.Kind.DisplayName(), Prefix: string(g.Prefix)})
+	}
+	return grants
+}
+
+// addUserWith creates a user with a role of its own, and returns its token.
+func addUserWith(t *testing.T, root *client.Client, name string, grants ...client.Permission) string {
+	t.Helper()
+	_, err := root.Admin().UpdateRole(t.Context(), client.RoleChange{Name: "of-" + name, Grant: grants})
+	noError(t, err)
+	user, err := root.Admin().UpdateUser(t.Context(), client.UserChange{Name: name, Create: true, AddRoles: []string{"of-" + name}, Token: &client.NewToken{}})
+	noError(t, err)
+	return user.Token
+}
+
 // TestQueuePermissions: each role sees only its queues, is told that there may be others, and is offered only what it may do.
 func TestQueuePermissions(t *testing.T) {
 	t.Parallel()
@@ -387,28 +406,17 @@ func TestQueuePermissions(t *testing.T) {
 	letters, err := jobs.Dead(ctx, 1)
 	noError(t, err)
 
-	grantsOf := func(permission string) (grants []client.Permission) {
-		for _, g := range kvdpb.QueueGrants(permission, "jobs") {
-			grants = append(grants, client.Permission{Kind: g.Kind.DisplayName(), Prefix: string(g.Prefix)})
-		}
-		return grants
-	}
 	for _, role := range []struct {
 		name    string
 		grants  []client.Permission
 		buttons string // "" if it may not read the queue
 	}{
 		{"viewer", []client.Permission{{Kind: "view"}}, ""},
-		{"producer", grantsOf("queue-push"), ""},
+		{"producer", queueGrants("queue-push", "jobs"), ""},
 		{"reader", []client.Permission{{Kind: "read", Prefix: concurrency.QueuePrefix("jobs")}}, "none"},
-		{"worker", grantsOf("queue"), "Pause,Retry all,Drop all,Retry,Drop"},
+		{"worker", queueGrants("queue", "jobs"), "Pause,Retry all,Drop all,Retry,Drop"},
 	} {
-		_, err := root.Admin().UpdateRole(ctx, client.RoleChange{Name: "queue-" + role.name, Grant: role.grants})
-		noError(t, err)
-		change := client.UserChange{Name: role.name, Create: true, AddRoles: []string{"queue-" + role.name}, Token: &client.NewToken{}}
-		user, err := root.Admin().UpdateUser(ctx, change)
-		noError(t, err)
-		p.logIn(user.Token)
+		p.logIn(addUserWith(t, root, role.name, role.grants...))
 		p.awaitText("Log out")
 		p.goTo(p.ui + "waits")
 

@@ -54,12 +54,13 @@ func TestSearch(t *testing.T) {
 
 	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/overview")
 	for text, address := range map[string]string{
-		"NIGHT":        "lock/billing%2Fnightly",
-		"billing-59":   "queue/a-billing-59",
-		"g/rate":       "keys/app%2Fbilling%2Frate",
-		"gone":         "keys/gone",
-		lease[3:]:      "lease/" + lease,
-		c.Node(0).Name: "nodes/" + c.Node(0).Name,
+		"NIGHT":         "lock/billing%2Fnightly",
+		" billing-58\t": "queue/a-billing-58",
+		"billing-59":    "queue/a-billing-59",
+		"g/rate":        "keys/app%2Fbilling%2Frate",
+		"gone":          "keys/gone",
+		lease[3:]:       "lease/" + lease,
+		c.Node(0).Name:  "nodes/" + c.Node(0).Name,
 	} {
 		page.searchAll(text)
 		page.awaitTrue("location.hash === " + quoteJS("#/"+address))
@@ -82,4 +83,70 @@ func TestSearch(t *testing.T) {
 	page.typeInto(".new-key textarea", "created")
 	page.click("Create")
 	page.awaitTrue(`location.hash === "#/keys/missing" && document.querySelector("main pre")?.innerText === "created"`)
+}
+
+// TestSearchForJobs: the search finds a job by its name or ID, and in a queue that it does not cover, lets the user look it up.
+func TestSearchForJobs(t *testing.T) {
+	t.Parallel()
+	ctx := t.Context()
+	c := cluster.Start(t, cluster.Options{Nodes: 1, Dir: inmemory.TempDir(t)})
+	p := openQueuesPage(t, c.Client(), "http://"+c.Node(0).HTTPAddr+"/ui/#/")
+	pushJob := func(queue, name string) {
+		_, err := p.queue(queue).PushJob(ctx, name, []byte("value of "+name))
+		noError(t, err)
+	}
+	pushJob("index", "page/17")
+	p.failAll(p.queue("index"), 1, func(int) string { return "" })
+	pushJob("index", "page/18")
+	pushJob("mail", "page/17")
+	pushJob("zone", "page/19")
+	nearID, err := p.queue("mail").Enqueue(ctx, []byte("near"))
+	noError(t, err)
+	farID, err := p.queue("zone").Enqueue(ctx, []byte("far"))
+	noError(t, err)
+	p.pushMany(30, func(tx *client.Tx, i int) error { return p.queue(fmt.Sprint("other-", i)).PushTx(tx, nil) })
+	awaitValue := func(value string) {
+		p.awaitTrue(`document.querySelector("[data-key=allValue] pre")?.innerText === ` + quoteJS(value))
+	}
+
+	for text, value := range map[string]string{"page/18 ": "value of page/18", nearID: "near"} {
+		p.searchAll(text)
+		awaitValue(value)
+	}
+	p.searchAll("page/17")
+	p.awaitCells("Jobs", "Job", "page/17 (dead in queue index)", "page/17 (pending in queue mail)")
+	p.checkFit("search for a job")
+
+	for text, value := range map[string]string{"page/19": "value of page/19", farID: "far"} {
+		p.searchAll(text)
+		p.awaitText("Looking for a job?")
+		p.eval(`document.querySelector("[name=queue]").value = "zone "`)
+		p.click("Find the job")
+		awaitValue(value)
+	}
+}
+
+// TestSearchWithQueuePermission: a user with the permission for single queues finds those and their jobs, and nothing else.
+func TestSearchWithQueuePermission(t *testing.T) {
+	t.Parallel()
+	c, root, _ := startWithAuthentication(t)
+	for _, name := range []string{"mail", "mail-eu", "payroll"} {
+		_, err := concurrency.NewQueue(root, name).PushJob(t.Context(), "welcome", []byte("for "+name))
+		noError(t, err)
+	}
+	page := startBrowser(t).openTab("https://" + c.Node(0).HTTPAddr + "/ui/")
+	page.logIn(addUserWith(t, root, "mailer", append(queueGrants("queue", "mail"), queueGrants("queue", "idle")...)...))
+	page.awaitText("Log out")
+
+	for _, test := range []struct{ text, want string }{
+		{"mail", "for mail"},
+		{"idle", "This queue has no messages"},
+		{" AI ", "for mail"},
+		{"payroll", "or key that you may see has this text"},
+		{"welcome", "Cancel this job"},
+		{"mail-eu", "or key that you may see has this text"},
+	} {
+		page.searchAll(test.text)
+		page.awaitText(test.want)
+	}
 }

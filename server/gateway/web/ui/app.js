@@ -15,10 +15,12 @@ import * as backups from "./backups.js"
 import * as job from "./job.js"
 import * as keys from "./keys.js"
 import * as lease from "./lease.js"
+import * as leases from "./leases.js"
 import * as lock from "./lock.js"
 import * as nodes from "./nodes.js"
 import * as overview from "./overview.js"
 import * as queue from "./queue.js"
+import * as queues from "./queues.js"
 import * as search from "./search.js"
 import * as services from "./services.js"
 import * as shards from "./shards.js"
@@ -27,7 +29,9 @@ import * as waits from "./waits.js"
 // Each page is a module. Its draw(rest, signal) returns the page's elements; rest is the part of the address after the
 // page's name. It is drawn again every two seconds while its tab is visible, also after an error. A page that is not
 // in the navigation bar exports the section that it belongs to.
-const pages = { overview, nodes, shards, keys, waits, backups, access, services, queue, job, lease, lock, search }
+const pages = { overview, nodes, shards, keys, waits, backups, access, services, queues, queue, job, leases, lease, lock, search }
+// The page of one object leads to their list if its address has no name.
+const lists = { queue: "queues", job: "queues", lease: "leases", lock: "waits" }
 const titles = { overview: "Overview", nodes: "Nodes", shards: "Shards", keys: "Keys", waits: "Locks and queues", backups: "Backups", access: "Access", services: "Services" }
 const refreshEvery = 2000
 
@@ -128,6 +132,7 @@ async function show(refresh) {
   drawing = new AbortController()
   const signal = drawing.signal
   const [, name, encoded] = location.hash.match(/^#\/(\w+)\/?(.*)$/s) ?? [null, "overview", ""]
+  if (encoded === "" && Object.hasOwn(lists, name)) return location.replace("#/" + lists[name])
   const page = pages[name] ?? overview, rest = decodeName(encoded)
   for (const a of nav.children) {
     if (a.dataset.page !== (page.section ?? name)) a.removeAttribute("aria-current")

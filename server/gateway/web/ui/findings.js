@@ -1,6 +1,7 @@
 // The findings on the overview, with links to what they concern.
 
 import { advice, commands, h, link, prose, state } from "./dom.js"
+import { queueLink } from "./messages.js"
 import { nameFromBase64 } from "./names.js"
 import { may } from "./permissions.js"
 
@@ -13,11 +14,14 @@ import { may } from "./permissions.js"
 const places = {
   node: ["nodes", "nodes", "Nodes"],
   shard: ["shards", "shards", "Shards"],
-  queue: ["queue", "waits", "Queues"],
+  queue: ["queue", "queues", "Queues"],
   backup: ["backups", "backups", "Backups"],
   standby: ["backups", "backups", "Backups"],
   user: ["access", "access", "Users"],
 }
+
+// By alert: the state of the messages that cause it, if a queue's page would not open on these.
+const messageStates = { KvdJobHung: "taken", KvdDeadLetters: "dead" }
 
 /** @type {(object: Subject) => boolean} The Shards page does not list the meta shard. */
 const hasPage = ({ kind, name }) => kind in places && (kind !== "user" || may("admin")) && (kind !== "shard" || /^([1-9]|$)/.test(name))
@@ -32,14 +36,15 @@ function indexOfWord(text, word, from) {
 
 /**
  * linked returns a line in which the names of its objects are links. The links to objects that it does not name follow it.
- * @type {(text: string, objects: Subject[]) => unknown[]}
+ * @type {(text: string, objects: Subject[], alert: string) => unknown[]}
  */
-function linked(text, objects) {
+function linked(text, objects, alert) {
   const parts = [], unnamed = []
   let done = 0
   for (const { kind, name, name_base64: exact } of objects.filter(hasPage)) {
     const [page, listPage, listTitle] = places[kind]
-    const anchor = link(page, exact ? nameFromBase64(exact) : name, name)
+    const target = exact ? nameFromBase64(exact) : name
+    const anchor = kind === "queue" ? queueLink(target, messageStates[alert], name) : link(page, target, name)
     // The same number may occur earlier, as in "the limit of 2 leases in shard 2".
     const labeled = indexOfWord(text, `${kind} ${name}`, done)
     const at = !name ? -1 : labeled >= 0 ? labeled + kind.length + 1 : indexOfWord(text, name, done)
@@ -60,7 +65,7 @@ const maxSummary = 100 // characters
  * @type {(finding: Finding) => HTMLElement}
  */
 export function findingView(f) {
-  const lines = f.about.map((text, i) => linked(text, (f.objects ?? []).filter(object => object.line === i)))
+  const lines = f.about.map((text, i) => linked(text, (f.objects ?? []).filter(object => object.line === i), f.alert))
   const shown = f.about.join("; ").length <= maxSummary ? lines.length : 1, others = lines.slice(shown)
   return h("details", { "data-key": f.alert },
     h("summary", {}, state(f.critical ? "bad" : "warn", h("b", {}, f.alert)), " ",

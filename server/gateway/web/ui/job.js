@@ -2,10 +2,12 @@
 
 import { actionButton, quoted } from "./actions.js"
 import { call, Failure, get } from "./api.js"
-import { addressOf, card, drawnFrom, fact, h, hint, lines, link, loading, totals } from "./dom.js"
-import { deliveryActions, jobActions, namedJob, namePrefix, previewBytes, queuePath } from "./messages.js"
-import { decodeName, encodeName } from "./names.js"
+import { addressOf, card, commandCard, drawnFrom, fact, h, hint, lines, link, loading, totals } from "./dom.js"
+import { asArgument, deliveryActions, findByID, findMessage, jobActions, namedJob, namePrefix, previewBytes, queueLink, queuePath } from "./messages.js"
+import { decodeName } from "./names.js"
 import { may, queuePrefix } from "./permissions.js"
+import { backToQueue } from "./queue.js"
+import { lateStatuses } from "./queuestatus.js"
 import { dateTime, span, whole } from "./units.js"
 import { bytesOf, valueView } from "./values.js"
 
@@ -34,7 +36,7 @@ export const titleOf = address => "Job in " + parse(address).queue.slice(-60)
 
 /** @type {(queue: string, title: unknown, actions?: unknown) => HTMLElement} */
 const heading = (queue, title, actions) => h("div", { class: "toolbar" },
-  h("nav", { class: "path", "aria-label": "Breadcrumb" }, link("waits", "", "Queues"), " › ", link("queue", queue), " › ", h("b", {}, title)),
+  h("nav", { class: "path", "aria-label": "Breadcrumb" }, link("queues", "", "Queues"), " › ", backToQueue(queue), " › ", h("b", {}, title)),
   h("p", { class: "actions" }, actions))
 
 /** @type {(title: string, time?: string) => HTMLElement} */
@@ -46,12 +48,6 @@ function timeFact(title, time) {
 /** @type {(content: Content, fileName: string) => HTMLElement} */
 const viewOf = (content, fileName) => valueView(content.text == null ? bytesOf(content.value_base64 ?? "") : new TextEncoder().encode(content.text), fileName)
 
-/** @type {(queue: string, id: string, params: object, signal: AbortSignal) => Promise<Message | null>} */
-const find = (queue, id, params, signal) => get(`${queuePath(queue)}/messages/${encodeName(id)}`, params, signal).catch(err => {
-  if (err.reason !== "not_found") throw err
-  return null
-})
-
 /** @type {(queue: string, id: string) => HTMLElement} */
 function redirect(queue, id) {
   location.replace(addressOf("job", `${queue}/${id}`))
@@ -59,14 +55,18 @@ function redirect(queue, id) {
 }
 
 /**
- * drawName leads to the job that has a name. A next job has no ID until a worker looks for a message.
+ * drawName leads to the job that has a name, or else that ID. A next job has no ID until a worker looks for a message.
  * @type {(queue: string, name: string, signal: AbortSignal) => Promise<unknown>}
  */
 async function drawName(queue, name, signal) {
-  const job = await get(queuePath(queue) + "/job", { job: name }, signal)
+  const visit = followed, job = await get(queuePath(queue) + "/job", { job: name }, signal)
   if (job.push_id) return redirect(queue, job.push_id)
   if (job.state === "none") {
-    return [heading(queue, name), card("all", "No job has this name", null, hint("A dead letter frees its name. Filter the queue's dead letters to find one."))]
+    const withID = !visit.isGone && await findByID(queue, name, signal)
+    if (withID) return redirect(queue, withID.id)
+    visit.isGone = true
+    return [heading(queue, name), card("all", "No job has this name or ID", null,
+      hint(["A dead letter frees its name. To find one, filter the ", queueLink(queue, "dead", "dead letters of the queue"), "."]))]
   }
 
   const cancel = actionButton({
@@ -75,14 +75,12 @@ async function drawName(queue, name, signal) {
     done: "canceled",
     kind: "danger",
     confirm: "This deletes it.",
-    allowed: may("queue", queue),
+    allowed: may("queue", queue) && (queue + name).isWellFormed(), // the names in a transaction are UTF-8
     async run() {
-      // The API cancels whichever job has the name, and the question may have been open for long.
-      const current = await get(queuePath(queue) + "/job", { job: name })
-      if (current.mod_revision !== job.mod_revision) throw new Failure(409, { message: "It has joined the queue, or was replaced or canceled meanwhile." })
-
-      const { canceled, found } = await call("POST", queuePath(queue) + "/cancel", { params: { job: name } })
-      if (!canceled) throw new Failure(409, { message: found === "taken" ? "A worker has taken it meanwhile." : "It is no longer in the queue." })
+      // Without the condition, this would cancel whichever job has the name.
+      const isSame = { job: { queue, name, state: job.state, mod_revision: job.mod_revision } }
+      const { succeeded } = await call("POST", "txn", { body: `{"if": ${JSON.stringify([isSame])}, "then": ${JSON.stringify([{ cancel: { queue, name } }])}}` })
+      if (!succeeded) throw new Failure(409, { message: "It has joined the queue, or was replaced or canceled meanwhile." })
     },
   })
   return [
@@ -98,6 +96,20 @@ function stateFact(m) {
   return fact("State", { waiting: "Waiting", delayed: "Delayed", taken: "Taken", dead: "Dead letter" }[m.state], { tone: m.state === "dead" && "warn" })
 }
 
+/** @type {(m: Message) => HTMLElement} */
+const workerFact = m => m.worker || !m.failed_by || m.state === "taken" ? fact("Worker", m.worker) : fact("Worker", m.failed_by, { note: "of the last failure" })
+
+/**
+ * commandsFor returns the commands for a message's state. Those that end a delivery need its ID, and not the one in the heading.
+ * @type {(queue: string, m: Message) => Record<string, string>}
+ */
+function commandsFor(queue, m) {
+  const command = (verb, id) => `kvctl queue ${verb} ${asArgument(queue)} ${id}`
+  if (m.state === "dead") return { "Retry this job": command("dead retry", m.push_id), "Drop it": command("dead drop", m.push_id) }
+  if (m.state !== "taken" || m.expired) return { "Cancel this job": command("cancel", m.push_id) }
+  return { "Cancel this job": command("cancel", m.push_id + " --running"), "Release it": command("release", m.id) }
+}
+
 /** @type {(queue: string, last?: Message) => HTMLElement} */
 const goneCard = (queue, last) => card("all", "This job is no longer in the queue", null,
   hint("It was acknowledged, canceled, replaced, dropped or purged." + (last ? ` It was ${last.state} when this page last found it.` : "")),
@@ -108,16 +120,18 @@ export async function draw(address, signal) {
   const { queue, id, name } = parse(address), job = followed
   if (name) return drawName(queue, name, signal)
 
+  // In this order: an action up to the depth's revision must not reach a change that the message lacks.
+  const depth = job.isGone ? null : await get(queuePath(queue), {}, signal)
   // Its latest ID spares the node a scan of the queue.
-  const m = job.isGone ? null : await find(queue, job.message?.id ?? id, { preview: previewBytes }, signal)
+  const m = job.isGone ? null : await findMessage(queue, job.message?.id ?? id, { preview: previewBytes }, signal)
   if (m && !job.value) {
-    const content = await find(queue, m.id, {}, signal)
+    const content = await findMessage(queue, m.id, {}, signal)
     job.value = content && card("all", "Value", null, viewOf(content, m.name ?? m.push_id))
   }
   if (!m && !job.isGone) {
     // A worker for dead letters moves them to the queue's companion.
     const companion = queuePrefix(queue).slice("queue/".length) + ".dead"
-    const moved = !queue.endsWith("/.dead") && await find(companion, id, { preview: 0 }, signal)
+    const moved = !queue.endsWith("/.dead") && await findMessage(companion, id, { preview: 0 }, signal)
     if (moved) return redirect(companion, moved.id)
     job.isGone = true
   }
@@ -131,12 +145,16 @@ export async function draw(address, signal) {
 
   const last = job.message, title = last?.name ? [last.name, " ", h("code", { class: "soft" }, last.push_id)] : last?.push_id ?? id
   if (!m) return [heading(queue, title), goneCard(queue, last), job.value]
+  const late = m.state !== "dead" && lateStatuses[depth.status]
   return [
-    heading(queue, title, [m.state === "taken" && !m.expired && deliveryActions(queue, m), jobActions(queue, m)]),
+    heading(queue, title, [m.state === "taken" && !m.expired && deliveryActions(queue, m), jobActions(queue, { ...m, revision: depth.revision })]),
     totals(stateFact(m), timeFact("Since", m.since), timeFact("Due", m.due), fact("Attempts", whole(m.attempts)), fact("Priority", m.priority),
-      fact("Worker", m.worker)),
-    m.reason && card("all", "Last error", null, h("pre", { tabindex: 0 }, lines(m.reason))),
+      workerFact(m), late && fact("Queue", late.title, { tone: late.tone, note: late.meaning })),
+    (m.reason || m.failed_by) && card("all", "Last error", m.failed_by && "on " + m.failed_by,
+      m.reason_summary && h("p", { class: "cause" }, m.reason_summary),
+      m.reason ? h("pre", { tabindex: 0 }, lines(m.reason)) : hint("The worker gave no reason.")),
     job.value,
     m.next_revision && job.next,
+    may("queue", queue) && commandCard("all", commandsFor(queue, m)),
   ]
 }

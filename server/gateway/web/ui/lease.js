@@ -35,7 +35,7 @@ const notFound = () => seesAllLeases() ? card("all", "Lease not found", null, hi
   : card("all", "No such lease that you may see", null, hint("It may belong to another user. Seeing their leases requires the operate role."))
 
 export async function draw(id, signal) {
-  const path = h("nav", { class: "path", "aria-label": "Breadcrumb" }, link("waits", "", "Leases"), " › ", h("b", {}, id))
+  const path = h("nav", { class: "path", "aria-label": "Breadcrumb" }, link("leases", "", "Leases"), " › ", h("b", {}, id))
   const { data: lease, age } = await wholeLease(signal, id)
   if (!lease) return [path, notFound()]
 

@@ -1,7 +1,7 @@
 // The list of leases.
 
 import { get } from "./api.js"
-import { fact, h, link } from "./dom.js"
+import { fact, h, link, totals } from "./dom.js"
 import { plainName } from "./keyspaces.js"
 import { encodeName, nameFromBase64 } from "./names.js"
 import { may, none } from "./permissions.js"
@@ -117,4 +117,12 @@ export async function leaseSection(signal) {
     card: await leaseList({ total: more ? undefined : leases.length, empty: none("leases", seesAllLeases()), footer }),
     facts: [fact("Leases", (more ? "over " : "") + whole(leases.length), { note: !seesAllLeases() && "that you may see" })],
   }
+}
+
+export const section = "waits"
+export const titleOf = () => "Leases"
+
+export async function draw(_, signal) {
+  const { card, facts } = await leaseSection(signal)
+  return [h("nav", { class: "path", "aria-label": "Breadcrumb" }, link("waits", "", "Locks and queues"), " › ", h("b", {}, "Leases")), totals(facts), card]
 }

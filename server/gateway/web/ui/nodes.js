@@ -7,7 +7,7 @@ import { may } from "./permissions.js"
 import { number, table, tableCard, text } from "./table.js"
 import { bytes, latency, list, percent, sentence, span, sum, whole } from "./units.js"
 
-const nodeTable = tableCard({ kind: "all", title: "Nodes", columns: [
+const nodeTable = tableCard({ kind: "all", title: "Nodes", matchesWords: true, columns: [
   text("Node", n => n.id, id => h("b", {}, link("nodes", id))),
   text("Status", n => nodeStatus(n).label, (_, n) => badge(nodeStatus(n))),
   text("Zone", n => n.member?.zone),

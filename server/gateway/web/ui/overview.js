@@ -6,6 +6,7 @@ import { advice, card, fact, h, link, pending, totals } from "./dom.js"
 import { findingView } from "./findings.js"
 import { movesCard } from "./moves.js"
 import { noteNodes } from "./othernodes.js"
+import { lateQueuesCard, lateQueuesText } from "./queuestatus.js"
 import { replicaMap } from "./replicas.js"
 import { count, dateTime, latency, latest, list, rate, span, whole } from "./units.js"
 
@@ -17,7 +18,7 @@ const charts = requestCharts()
 let hour // the latest response from /v1/samples
 
 export async function draw(_, signal) {
-  const [{ cluster, findings, notices }, samples, plan, archives] = await Promise.all([
+  const [{ cluster, findings, notices, late_queues: late = [] }, samples, plan, archives] = await Promise.all([
     get("findings", {}, signal), cachedGet("samples"), cachedGet("plan"), cachedGet("archives", 5000),
   ])
   hour = samples.data
@@ -25,7 +26,7 @@ export async function draw(_, signal) {
   const { shards } = cluster, nodes = joinNodes(cluster, plan.data, hour), stopped = archives.data?.archives.filter(hasStopped) ?? []
   noteNodes(nodes)
   return [
-    verdict({ ...cluster, nodes }, findings, notices, stopped),
+    verdict({ ...cluster, nodes }, findings, notices, stopped, late), lateQueuesCard(late),
     totals(readyNodes(nodes), availableShards(shards), faultTolerance(withSlots(shards)), dataTotals(shards), latencyFact(shards), lastBackup(archives.data, stopped)),
     replicaMap(nodes, shards), movesCard("minor", plan, cluster),
     hour ? [charts, missingMetrics(cluster)] : card("all", "Metrics", null, pending(samples)),
@@ -40,7 +41,7 @@ const are = n => n === 1 ? "is" : "are"
 
 // headline summarizes the cluster by its worst problem. Only this function decides the overall status, so that the page
 // cannot contradict itself.
-function headline({ nodes, shards: all, healthy }, findings, stoppedBackups) {
+function headline({ nodes, shards: all, healthy }, findings, stoppedBackups, late) {
   const shards = withSlots(all), outage = outageOf(all)
   const named = some => some.length === shards.length ? "all shards" : (some.length === 1 ? "shard " : "shards ") + list(some.map(x => x.id))
   const failing = shards.filter(x => x.failed_calls), slow = shards.filter(x => x.slowest_call_ms)
@@ -59,12 +60,13 @@ function headline({ nodes, shards: all, healthy }, findings, stoppedBackups) {
   if (slowNodes.length > 0) return ["warn", but(`${list(slowNodes)} ${are(slowNodes.length)} slow`)]
   if (findings.length > 0) return [findings.some(f => f.critical) ? "bad" : "warn", but(count(findings.length, "alert needs", "alerts need") + " attention")]
   if (stoppedBackups.length > 0) return ["warn", but(count(stoppedBackups.length, "backup has", "backups have") + " stopped")]
+  if (late.length > 0) return ["warn", but(lateQueuesText(late))]
   return ["ok", "The cluster is healthy."]
 }
 
 // The duration of an outage appears only in its alert. /v1/samples is polled separately, and would show a different one.
-function verdict(cluster, findings, notices, stoppedBackups) {
-  const [tone, title] = headline(cluster, findings, stoppedBackups)
+function verdict(cluster, findings, notices, stoppedBackups, late) {
+  const [tone, title] = headline(cluster, findings, stoppedBackups, late)
   const lines = cluster.nodes.filter(n => !n.alive || n.problem)
     .map(n => h("p", {}, "Node ", link("nodes", n.id), n.alive ? advice(` is not ready: ${n.problem}.`) : " is unreachable."))
   const backups = stoppedBackups

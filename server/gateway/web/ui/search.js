@@ -2,13 +2,15 @@
 
 import { get } from "./api.js"
 import { addressOf, card, h, hint, link } from "./dom.js"
+import { jobFinder, maxSearchedQueues, searchJobs } from "./jobsearch.js"
 import { newKey } from "./keyforms.js"
 import { keyspaceOf, plainName } from "./keyspaces.js"
 import { maxLeasePage, seesAllLeases } from "./leases.js"
 import { allLocks } from "./locks.js"
 import { keyOf } from "./names.js"
-import { may, mayAll, maySome } from "./permissions.js"
-import { getQueues, queueNameOf } from "./queues.js"
+import { may, mayAll, maySome, queuePrefix } from "./permissions.js"
+import { getQueues } from "./queues.js"
+import { queueNameOf } from "./queuestatus.js"
 import { refresh } from "./refresh.js"
 import { pagedCard, sliceOf, text } from "./table.js"
 import { count } from "./units.js"
@@ -52,9 +54,22 @@ async function listQueues(params, signal) {
   return { ...page, items: page.queues.map(queue => ({ name: queueNameOf(queue), note: queue.dead > 0 ? count(queue.dead, "dead letter") : undefined })) }
 }
 
-const findQueues = exactFirst(
-  async (query, signal) => (await listQueues({ prefix: query, limit: 1 }, signal)).items.filter(match => match.name === query),
-  (query, token, limit, signal) => listQueues({ contains: query, sort: "-dead", token, limit }, signal))
+/** @type {(query: string, signal: AbortSignal) => Promise<Match[]>} */
+async function lookUpQueue(query, signal) {
+  const keys = queuePrefix(query)
+  if (!may("read", keys)) return []
+  const found = (await listQueues({ prefix: query, limit: 1 }, signal)).items.filter(match => match.name === query)
+  // Lists lack an empty queue, but a permission for exactly this one shows that it exists.
+  return found.length > 0 || mayAll("read", keys.slice(0, -1)) ? found : [{ name: query }]
+}
+
+const findQueues = exactFirst(lookUpQueue, (query, token, limit, signal) => listQueues({ contains: query, sort: "-dead", token, limit }, signal))
+
+/** @type {Finder} */
+async function findJobs(query, token, limit, signal) {
+  const { matches, ...cost } = await searchJobs(query, signal)
+  return { ...sliceOf(matches, token, limit), ...cost }
+}
 
 /** @type {Finder} */
 async function findLeases(query, token, limit, signal) {
@@ -106,6 +121,7 @@ const kinds = [
   searchIn("Node", "nodes", findNodes),
   searchIn("Lock", "lock", findLocks),
   searchIn("Queue", "queue", findQueues),
+  searchIn("Job", "job", findJobs),
   searchIn("Lease", "lease", findLeases),
   searchIn("Key", "keys", findKeys),
 ]
@@ -127,16 +143,17 @@ function settle(page, matches) {
 
 /**
  * submit opens the only thing that matches, or else lets the user choose.
- * @type {(query: string) => void}
+ * @type {(typed: string) => void}
  */
-export function submit(query) {
-  const address = query ? addressOf("search", query) : addressOf("keys", "")
+export function submit(typed) {
+  const query = typed.trim(), address = query ? addressOf("search", query) : addressOf("keys", "")
   if (address === location.hash) return
   current = newSearch(query, true)
   location.hash = address
 }
 
-export async function draw(query) {
+export async function draw(typed) {
+  const query = typed.trim()
   if (query === "") return card("all", "Search", null, hint("Enter a name in the top bar."))
   if (query !== current.query) current = newSearch(query, false)
   const cards = await Promise.all(kinds.map(kind => kind.list({ scope: query })))
@@ -147,8 +164,9 @@ export async function draw(query) {
   return [
     h("p", { class: "path" }, "Search › ", h("b", {}, query)),
     shown.length > 0 ? shown : card("major", "No matches", null, hint(noMatch)),
-    current.offersKey && newKey(query),
-    h("p", { class: "note soft" }, "The search for keys is case-sensitive, and finds a deleted key only by its whole name. ",
+    current.offersKey && [newKey(query), maySome("read", "queue/") && jobFinder(query)],
+    h("p", { class: "note soft" }, `A job is found by its whole name or ID, in the first ${maxSearchedQueues} queues. `,
+      "The search for keys is case-sensitive, and finds a deleted key only by its whole name. ",
       maySome("read", query) && link("keys", query, "Browse the keys with this prefix")),
   ]
 }

@@ -16,7 +16,7 @@ function replicasOf(shard, nodes) {
 const maxLag = shard => Math.max(0, ...shard.replicas.filter(r => r.role).map(r => shard.applied - r.applied))
 const ifAvailable = value => shard => shard.leader ? value(shard) : null
 
-const shardTable = tableCard({ kind: "all", title: "Shards", columns: [
+const shardTable = tableCard({ kind: "all", title: "Shards", matchesWords: true, columns: [
   text("Shard", x => x.id, id => h("b", {}, id)),
   text("Status", x => shardStatus(x).label, (_, x) => badge(shardStatus(x))),
   text("Leader", x => x.leader),

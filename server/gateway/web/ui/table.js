@@ -13,6 +13,7 @@ import { clock, sentence, whole } from "./units.js"
  * @property {(item: T) => string | number | null | undefined} value the sort key; null, undefined or "" if unknown
  * @property {(value: any, item: T) => Node | string} format
  * @property {"number" | "text"} kind numbers are right-aligned
+ * @property {boolean} [descends] the first click sorts it like numbers, although it has text
  * @property {string} [field] by which the API sorts a pagedCard
  */
 
@@ -58,14 +59,14 @@ const compareBy = (column, direction) => (a, b) => {
   return direction * (column.kind === "number" ? x - y : collator.compare(x, y))
 }
 
-// matching searches the text columns. Whole words take precedence, so that "n1" does not also select n10.
-function matching(columns, items, query) {
+// matching searches the text columns. The rows that have the query as a whole word come first.
+function matching({ columns, matchesWords }, items, query) {
   if (!query) return items
   const searched = columns.filter(c => c.kind === "text")
   const textOf = item => spelledOut(searched.map(c => c.value(item)).join(" ")).toLowerCase()
-  const partial = items.filter(item => textOf(item).includes(query))
-  const exact = partial.filter(item => textOf(item).split(/[ ,]/).includes(query))
-  return exact.length > 0 ? exact : partial
+  const matches = items.filter(item => textOf(item).includes(query))
+  const { exact = [], partial = [] } = Object.groupBy(matches, item => textOf(item).split(/[ ,]/).includes(query) ? "exact" : "partial")
+  return matchesWords && exact.length > 0 ? exact : [...exact, ...partial]
 }
 
 /**
@@ -76,6 +77,7 @@ function matching(columns, items, query) {
  * @property {string} [empty] the text of a list without items
  * @property {Column<T>[]} columns
  * @property {(item: T) => string | number} [key] identifies an item; by default, its first column does
+ * @property {boolean} [matchesWords] in a tableCard of numbered IDs, keeps the filter "n1" from also selecting n10
  */
 
 // holdAfterClick is how long rows stay in place after a click, in ms. A finger or a keyboard does not hover.
@@ -96,7 +98,7 @@ function listView({ kind, title, columns, key = columns[0].value }, canSort, onC
   let shown = { rows: new Map(), columns: [] }, latest = null, heldUntil = 0
 
   function sortBy(column) {
-    const initial = column.kind === "number" ? -1 : 1
+    const initial = column.kind === "number" || column.descends ? -1 : 1
     order.direction = column === order.column ? -order.direction : initial
     order.column = column
     onChange()
@@ -181,7 +183,7 @@ export function tableCard(options) {
 
   function show() {
     view.filter.hidden = items.length === 0
-    let rows = matching(options.columns, items, spelledOut(view.filter.value).trim().toLowerCase())
+    let rows = matching(options, items, spelledOut(view.filter.value).trim().toLowerCase())
     if (view.order.column) rows = rows.toSorted(compareBy(view.order.column, view.order.direction))
     page = Math.max(0, Math.min(page, Math.ceil(rows.length / pageSize) - 1))
     const end = (page + 1) * pageSize, visible = rows.slice(end - pageSize, end)
