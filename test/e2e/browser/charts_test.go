@@ -37,7 +37,7 @@ func TestLoadingAndCharts(t *testing.T) {
 	close(statusReady)
 	page.awaitText("The cluster is healthy.")
 	text := strings.Join(strings.Fields(page.text()), " ")
-	for _, want := range []string{"p99 latency –", "Last backup –", "Replication status Loading…", "Metrics Loading…"} {
+	for _, want := range []string{"p99 latency –", "Last backup –", "Moves and replication Loading…", "Metrics Loading…"} {
 		if !strings.Contains(text, want) {
 			t.Errorf("while loading, the page shows %q, want it to contain %q", text, want)
 		}
