@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -25,7 +26,7 @@ func (ns nodes) nodeOfConn(conn net.Conn) (name string, err error) {
 		inode, err = peerSocket(conn)
 		if err == nil {
 			for _, n := range ns {
-				if holdsSocket(n.pid.Load(), inode) {
+				if slices.Contains(socketsOf(n.pid.Load()), inode) {
 					return n.name, nil
 				}
 			}
@@ -69,19 +70,15 @@ func procAddr(a netip.AddrPort) string {
 	return fmt.Sprintf("%08X:%04X", binary.NativeEndian.Uint32(ip[:]), a.Port())
 }
 
-func holdsSocket(pid int64, inode string) bool {
-	if pid == 0 {
-		return false
-	}
+// socketsOf returns the inodes of a process's sockets, or nil if it has exited.
+func socketsOf(pid int64) (inodes []string) {
 	dir := filepath.Join("/proc", strconv.FormatInt(pid, 10), "fd")
-	files, err := os.ReadDir(dir)
-	if err != nil {
-		return false // the process has exited
-	}
+	files, _ := os.ReadDir(dir)
 	for _, f := range files {
-		if target, err := os.Readlink(filepath.Join(dir, f.Name())); err == nil && target == "socket:["+inode+"]" {
-			return true
+		target, _ := os.Readlink(filepath.Join(dir, f.Name())) // it may have been closed
+		if inode, ok := strings.CutPrefix(target, "socket:["); ok {
+			inodes = append(inodes, strings.TrimSuffix(inode, "]"))
 		}
 	}
-	return false
+	return inodes
 }

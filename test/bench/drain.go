@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	// drainHandlers is the number of concurrent jobs in all worker processes together.
+	// drainHandlers is the default number of concurrent jobs in all worker processes together.
 	drainHandlers = 100
 	// drainShards is the default layout of three nodes. A queue lives on one shard, so --shards does not apply.
 	drainShards = 1
@@ -30,11 +30,16 @@ type drainLoad struct {
 	name, label string
 	jobs, bytes int
 	processes   int
-	named       bool
+	handlers    int // in all processes; 0 means drainHandlers
+	// queues, unless 0, spreads the jobs over that many queues, and makes the workers serve their prefix.
+	queues int
+	named  bool
 	// transaction makes each handler store a result in a transaction with its ack.
 	transaction bool
 	handler     time.Duration
 	roundTrip   time.Duration
+	// isClusterDiscarded skips the wait for the last checkpoint, whose CPU time then does not count.
+	isClusterDiscarded bool
 	// aims has the lowest ratios for Go, TypeScript and Python, or zeros.
 	aims [3]float64
 }
@@ -67,6 +72,7 @@ type drainServers struct {
 	kvd      *kvd
 	kvdURLs  []string
 	distance *distance
+	started  time.Time // of kvd
 }
 
 func startDrainServers(ctx context.Context, o options, roundTrip time.Duration) (s *drainServers, err error) {
@@ -82,22 +88,9 @@ func startDrainServers(ctx context.Context, o options, roundTrip time.Duration) 
 	o.distance = s.distance
 	dir := func(name string) string { return filepath.Join(o.dir, fmt.Sprint(name, "-", roundTrip)) }
 
-	s.kvd, err = newKvd(o, dir(kvdName), drainShards)
-	if err != nil {
+	if err := s.startKvd(ctx, o, dir(kvdName), false /* slowable */); err != nil {
 		return s, err
 	}
-	started := time.Now()
-	if err := launch(ctx, s.kvd, 0 /* settle */); err != nil {
-		return s, err
-	}
-	addrs, err := s.distance.reach(s.kvd.httpAddrs)
-	if err != nil {
-		return s, err
-	}
-	for _, addr := range addrs {
-		s.kvdURLs = append(s.kvdURLs, "http://"+addr)
-	}
-
 	s.postgres, err = startPostgres(ctx, o, dir("postgres"), false /* slowable */)
 	if err != nil {
 		return s, err
@@ -109,7 +102,32 @@ func startDrainServers(ctx context.Context, o options, roundTrip time.Duration) 
 	if s.distance != nil {
 		s.distance.setRoundTrip(roundTrip)
 	}
-	return s, pause(ctx, startupTime-time.Since(started))
+	return s, s.awaitStartup(ctx)
+}
+
+func (s *drainServers) startKvd(ctx context.Context, o options, dir string, slowable bool) (err error) {
+	o.distance = s.distance
+	s.kvd, err = newKvd(o, dir, drainShards)
+	if err != nil {
+		return err
+	}
+	for _, n := range s.kvd.processes {
+		n.slowable = slowable
+	}
+	s.started = time.Now()
+	if err := launch(ctx, s.kvd, 0 /* settle */); err != nil {
+		return err
+	}
+
+	addrs, err := s.distance.reach(s.kvd.httpAddrs)
+	for _, addr := range addrs {
+		s.kvdURLs = append(s.kvdURLs, "http://"+addr)
+	}
+	return err
+}
+
+func (s *drainServers) awaitStartup(ctx context.Context) error {
+	return pause(ctx, startupTime-time.Since(s.started))
 }
 
 func (s *drainServers) close() (err error) {
@@ -134,29 +152,41 @@ func (s *drainServers) check(ctx context.Context) error {
 	return errors.Join(processes.checkRunning(), s.postgres.checkQuorum(ctx), s.redis.checkReplicas(ctx))
 }
 
+// Indexes into drainLoad.aims and the result of kvdSystems.
+const inGo, inTypeScript, inPython = 0, 1, 2
+
+// kvdSystems returns kvd with its workers in each language.
+func (s *drainServers) kvdSystems() (systems [3]drainSystem) {
+	goProgram := drainProgram{[]string{drainBinary, kvdName}, s.kvd.endpoints}
+	nodeProgram := drainProgram{[]string{"node", filepath.Join(drainSources, "worker.mjs"), kvdName}, s.kvdURLs}
+	pythonProgram := drainProgram{[]string{"python3", filepath.Join(drainSources, "worker.py"), kvdName}, s.kvdURLs}
+	with := func(language string, worker drainProgram) drainSystem {
+		return drainSystem{name: "kvd, " + language, servers: s.kvd.processes, filler: goProgram, worker: worker, kvd: s.kvd}
+	}
+	return [3]drainSystem{with("Go", goProgram), with("TypeScript", nodeProgram), with("Python", pythonProgram)}
+}
+
 func (s *drainServers) systems(load drainLoad) []drainSystem {
-	script := filepath.Join(drainSources, "worker.mjs")
 	riverGo := drainProgram{[]string{drainBinary, "river"}, []string{s.postgres.url}}
-	kvdGo := drainProgram{[]string{drainBinary, kvdName}, s.kvd.endpoints}
-	bullMQNode := drainProgram{[]string{"node", script, "bullmq"}, []string{s.redis.addr}}
-	kvdNode := drainProgram{[]string{"node", script, kvdName}, s.kvdURLs}
-	kvdPython := drainProgram{[]string{"python3", filepath.Join(drainSources, "worker.py"), kvdName}, s.kvdURLs}
+	bullMQNode := drainProgram{[]string{"node", filepath.Join(drainSources, "worker.mjs"), "bullmq"}, []string{s.redis.addr}}
+	own := s.kvdSystems()
+	for i := range own {
+		own[i].aim = load.aims[i]
+	}
 
 	const river = 0
-	systems := []drainSystem{
-		{"River, Go", river, 0, s.postgres.processes, riverGo, riverGo, nil},
-		{"kvd, Go", river, load.aims[0], s.kvd.processes, kvdGo, kvdGo, s.kvd},
-	}
+	systems := []drainSystem{{"River, Go", river, 0, s.postgres.processes, riverGo, riverGo, nil}, own[inGo]}
 	// BullMQ cannot complete a job in a transaction of the application.
 	peer := river
 	if !load.transaction {
 		peer = len(systems)
 		systems = append(systems, drainSystem{"BullMQ, TypeScript", peer, 0, s.redis.processes, bullMQNode, bullMQNode, nil})
 	}
-	return append(systems,
-		drainSystem{"kvd, TypeScript", peer, load.aims[1], s.kvd.processes, kvdGo, kvdNode, s.kvd},
-		drainSystem{"kvd, Python", peer, load.aims[2], s.kvd.processes, kvdGo, kvdPython, s.kvd},
-	)
+	for _, sys := range own[inTypeScript:] {
+		sys.peer = peer
+		systems = append(systems, sys)
+	}
+	return systems
 }
 
 // drainResult is a row of the report. CPU times are in microseconds per job.
@@ -168,6 +198,17 @@ type drainResult struct {
 	Aim       float64 `json:"aim,omitzero"`
 	ServerCPU float64 `json:"server_cpu_us"`
 	WorkerCPU float64 `json:"worker_cpu_us"`
+}
+
+func newDrainResult(load drainLoad, sys drainSystem, rounds []sample) drainResult {
+	return drainResult{
+		Load:      load.label,
+		System:    sys.name,
+		Rate:      medianBy(rounds, throughput),
+		Aim:       sys.aim,
+		ServerCPU: medianBy(rounds, serverCPU),
+		WorkerCPU: medianBy(rounds, clientCPU),
+	}
 }
 
 // runDrain compares how fast workers empty a backlog with River on PostgreSQL, and with BullMQ on Redis.
@@ -242,14 +283,7 @@ func (s *drainServers) compare(ctx context.Context, o options, load drainLoad) (
 	}
 
 	for i, sys := range systems {
-		row := drainResult{
-			Load:      load.label,
-			System:    sys.name,
-			Rate:      medianBy(samples[i], throughput),
-			Aim:       sys.aim,
-			ServerCPU: medianBy(samples[i], serverCPU),
-			WorkerCPU: medianBy(samples[i], clientCPU),
-		}
+		row := newDrainResult(load, sys, samples[i])
 		if sys.peer != i {
 			row.Ratio = ratioOf(samples[i], samples[sys.peer], throughput)
 		}
@@ -276,7 +310,7 @@ func (sys drainSystem) measure(ctx context.Context, load drainLoad, queue string
 	}
 	workers.kill()
 
-	if sys.kvd != nil {
+	if sys.kvd != nil && !load.isClusterDiscarded {
 		if err := waitCheckpointed(ctx, sys.kvd); err != nil {
 			return s, err
 		}
@@ -305,6 +339,13 @@ func (k *kvd) checkDrained(ctx context.Context, load drainLoad, queue string) (e
 	}
 	defer func() { err = errors.Join(err, c.Close()) }()
 
+	if load.queues > 0 {
+		names, _, err := concurrency.QueuePage(ctx, c, 1, "" /* token */, concurrency.NamePrefix(queue))
+		if len(names) > 0 {
+			return fmt.Errorf("the workers have stopped, but queue %s is not empty", names[0])
+		}
+		return err
+	}
 	depth, err := concurrency.NewQueue(c, queue).Depth(ctx)
 	if err != nil {
 		return err
@@ -324,6 +365,11 @@ func (k *kvd) checkDrained(ctx context.Context, load drainLoad, queue string) (e
 }
 
 func printDrainTable(w io.Writer, results []drainResult) error {
+	_, err := io.WriteString(w, drainTable(results).compact())
+	return err
+}
+
+func drainTable(results []drainResult) markdownTable {
 	table := markdownTable{{"load", "system", "jobs/s", "ratio (range)", "server CPU µs/job", "worker CPU µs/job"}}
 	for _, r := range results {
 		ratio := ""
@@ -332,6 +378,5 @@ func printDrainTable(w io.Writer, results []drainResult) error {
 		}
 		table = append(table, []string{r.Load, r.System, formatNumber(r.Rate), ratio, formatNumber(r.ServerCPU), formatNumber(r.WorkerCPU)})
 	}
-	_, err := io.WriteString(w, table.compact())
-	return err
+	return table
 }

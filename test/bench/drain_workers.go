@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -29,6 +30,7 @@ const (
 type drainSettings struct {
 	Endpoints   []string `json:"endpoints"`
 	Queue       string   `json:"queue"`
+	Queues      int      `json:"queues"`
 	Jobs        int      `json:"jobs"`
 	Bytes       int      `json:"bytes"`
 	Named       bool     `json:"named"`
@@ -44,11 +46,12 @@ func (p drainProgram) newCommand(ctx context.Context, action string, load drainL
 	settings, _ := json.Marshal(drainSettings{ // it cannot fail for these types
 		Endpoints:   p.endpoints,
 		Queue:       queue,
+		Queues:      load.queues,
 		Jobs:        load.jobs,
 		Bytes:       load.bytes,
 		Named:       load.named,
 		Transaction: load.transaction,
-		Concurrency: drainHandlers / load.processes,
+		Concurrency: cmp.Or(load.handlers, drainHandlers) / load.processes,
 		HandlerMs:   load.handler.Milliseconds(),
 	})
 	cmd := exec.CommandContext(ctx, p.command[0], slices.Concat(p.command[1:], []string{action, string(settings)})...)
@@ -140,16 +143,31 @@ func (w *drainWorkers) drain() (cpuWindow, error) {
 		if err := w.send("start"); err != nil {
 			return err
 		}
-		for w.runs.missing > 0 {
-			if err := w.record(<-w.lines); err != nil {
-				return err
-			}
-		}
-		if err := w.send("stop"); err != nil {
+		if err := w.awaitRuns(0); err != nil {
 			return err
 		}
-		return w.await("stopped")
+		return w.stop()
 	})
+}
+
+// awaitRuns reads until the jobs from a number on have run.
+func (w *drainWorkers) awaitRuns(first int) error {
+	for job := first; job < len(w.runs.ranAt); {
+		if !w.runs.ranAt[job].IsZero() {
+			job++
+		} else if err := w.record(<-w.lines); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// stop returns once the jobs that have run are confirmed as done.
+func (w *drainWorkers) stop() error {
+	if err := w.send("stop"); err != nil {
+		return err
+	}
+	return w.await("stopped")
 }
 
 func (w *drainWorkers) send(command string) error {
@@ -182,23 +200,24 @@ func (w *drainWorkers) record(line string) error {
 
 // jobRuns records which jobs of a backlog have run.
 type jobRuns struct {
-	hasRun  []bool
+	ranAt   []time.Time // when each was reported, or the zero time
 	missing int
 }
 
-func newJobRuns(jobs int) jobRuns { return jobRuns{hasRun: make([]bool, jobs), missing: jobs} }
+func newJobRuns(jobs int) jobRuns { return jobRuns{ranAt: make([]time.Time, jobs), missing: jobs} }
 
 // add records a line of job numbers.
 func (r *jobRuns) add(line string) error {
+	now := time.Now()
 	for field := range strings.FieldsSeq(line) {
 		job, err := strconv.Atoi(field)
-		if err != nil || job < 0 || job >= len(r.hasRun) {
+		if err != nil || job < 0 || job >= len(r.ranAt) {
 			return fmt.Errorf("a worker has printed %q, which is not the number of a job", field)
 		}
-		if r.hasRun[job] {
+		if !r.ranAt[job].IsZero() {
 			return fmt.Errorf("job %d has run twice", job)
 		}
-		r.hasRun[job] = true
+		r.ranAt[job] = now
 		r.missing--
 	}
 	return nil

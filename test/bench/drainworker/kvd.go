@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
@@ -23,14 +24,25 @@ func connectKvd(s *settings) (system, error) {
 }
 
 func (k kvdQueue) fill(ctx context.Context) error {
+	queues := []*concurrency.Queue{k.queue}
+	if k.Queues > 0 {
+		queues = nil
+		for i := range k.Queues {
+			queues = append(queues, concurrency.NewQueue(k.client, fmt.Sprintf("%s{%d}", k.Queue, i)))
+		}
+	}
+
+	pushed := 0
 	return k.forEachBatch(func(payloads []string) error {
 		var txn concurrency.JobTxn
 		for _, payload := range payloads {
+			queue := queues[pushed%len(queues)]
+			pushed++
 			if k.Named {
-				txn.ThenJobs = append(txn.ThenJobs, k.queue.PushJobOp(payload[:numberDigits], []byte(payload)))
+				txn.ThenJobs = append(txn.ThenJobs, queue.PushJobOp(payload[:numberDigits], []byte(payload)))
 				continue
 			}
-			ops, err := k.queue.PushOps(ctx, []byte(payload))
+			ops, err := queue.PushOps(ctx, []byte(payload))
 			if err != nil {
 				return err
 			}
@@ -42,7 +54,11 @@ func (k kvdQueue) fill(ctx context.Context) error {
 }
 
 func (k kvdQueue) work(ctx context.Context, report func([]byte)) error {
-	return k.queue.Work(ctx, func(ctx context.Context, m concurrency.Message) error {
+	work := k.queue.Work
+	if k.Queues > 0 {
+		work = concurrency.NewQueueSet(k.client, k.Queue).Work
+	}
+	return work(ctx, func(ctx context.Context, m concurrency.Message) error {
 		k.handle()
 		if k.Transaction {
 			if err := k.complete(ctx, m); err != nil {

@@ -1,4 +1,5 @@
-// Command drainworker is a process of the drain benchmark, for River or kvd. The scripts next to it are the same for other languages.
+// Command drainworker is a process of the benchmarks drain and tenants, for River or kvd. The scripts next to it are the same for other
+// languages.
 //
 // Its arguments are the system, "fill" or "work", and the settings as JSON. fill stores the backlog, and exits. A job's payload begins
 // with its number. work follows the commands on its standard input, and exits at the end of that:
@@ -8,7 +9,8 @@
 //	start  17 18 20 ...   the numbers of the jobs that have run, in lines
 //	stop   stopped        the servers have confirmed all of these jobs as done
 //
-// With the setting transaction, a handler stores a result under the number of its job, in one transaction with the ack.
+// With the setting transaction, a handler stores a result under the number of its job, in one transaction with the ack. With queues, kvd's
+// jobs are spread over the queues QUEUE{0}, QUEUE{1} and so on, and its workers serve that prefix.
 package main
 
 import (
@@ -38,6 +40,7 @@ const (
 type settings struct {
 	Endpoints   []string `json:"endpoints"`
 	Queue       string   `json:"queue"`
+	Queues      int      `json:"queues"`
 	Jobs        int      `json:"jobs"`
 	Bytes       int      `json:"bytes"`
 	Named       bool     `json:"named"`

@@ -1,4 +1,4 @@
-// A process of the drain benchmark, for BullMQ or kvd's TypeScript client. See main.go for its arguments and protocol.
+// A worker process of the benchmarks, for BullMQ or kvd's TypeScript client. See main.go for its arguments and protocol.
 import { randomBytes } from "node:crypto";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -60,7 +60,7 @@ async function connectKvd() {
         if (settings.transaction) await complete(job);
         report(job.text);
       };
-      return client.work(queue, handler, { signal, concurrency });
+      return client.work(queue, handler, { signal, concurrency, asPrefix: settings.queues > 0 });
     },
   };
 }

@@ -1,4 +1,4 @@
-"""A process of the drain benchmark, for kvd's Python client. See main.go for its arguments and protocol."""
+"""A worker process of the benchmarks, for kvd's Python client. See main.go for its arguments and protocol."""
 
 import json
 import sys
@@ -57,7 +57,8 @@ def main() -> None:
     printer = threading.Thread(target=print_until_stop, daemon=True)
     printer.start()
     threading.Thread(target=await_stop, daemon=True).start()
-    client.work(settings["queue"], handle, stop=stop, concurrency=settings["concurrency"])
+    as_prefix = settings["queues"] > 0
+    client.work(settings["queue"], handle, as_prefix=as_prefix, stop=stop, concurrency=settings["concurrency"])
 
     printer.join()
     print_numbers()
