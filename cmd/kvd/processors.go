@@ -102,11 +102,13 @@ func (p processors) run(ctx context.Context) {
 	lastBusy := time.Now()
 	lastQuotaCheck := time.Now()
 	used, activity := p.readUsage(), p.activity()
+	isBusy := false // in the last interval
 
 	for {
-		wait := p.occupy
-		if procs == idleProcs {
-			wait = sleep
+		// Occupying a processor costs up to 0.7% of a core, which the occasional polls of waiting clients do not repay.
+		wait := sleep
+		if isBusy {
+			wait = p.occupy
 		}
 		wait(ctx, usageInterval)
 		if ctx.Err() != nil {
@@ -125,7 +127,8 @@ func (p processors) run(ctx context.Context) {
 		if used.pageFaults-prevUsage.pageFaults >= minPageFaults {
 			lastPageFaults = time.Now()
 		}
-		if activity != prevActivity || used.cpuTime-prevUsage.cpuTime >= minBusyCPUTime {
+		isBusy = activity != prevActivity || used.cpuTime-prevUsage.cpuTime >= minBusyCPUTime
+		if isBusy {
 			lastBusy = time.Now()
 		}
 

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -56,4 +57,37 @@ func TestProcessors(t *testing.T) {
 		}
 		quota.Store(true)
 	})
+}
+
+// TestProcessorIsOccupiedOnlyUnderLoad: steady requests keep a processor occupied, but the polls of a waiting client do not.
+func TestProcessorIsOccupiedOnlyUnderLoad(t *testing.T) {
+	const requestCount = 20
+	for gap, want := range map[time.Duration]int64{usageInterval / 2: requestCount / 2, 5 * time.Second: requestCount} {
+		synctest.Test(t, func(t *testing.T) {
+			var requests atomic.Uint64
+			var occupied atomic.Int64
+			p := processors{
+				normalProcs: 3,
+				readUsage:   func() usage { return usage{} },
+				activity:    requests.Load,
+				hasQuota:    func() bool { return false },
+				setProcs:    func(int) {},
+				occupy: func(ctx context.Context, d time.Duration) {
+					occupied.Add(1)
+					sleep(ctx, d)
+				},
+			}
+			go p.run(t.Context())
+
+			time.Sleep(time.Millisecond) // so that no request coincides with the end of an interval
+			for range requestCount {
+				requests.Add(1)
+				time.Sleep(gap)
+			}
+			time.Sleep(quietPeriod)
+			if got := occupied.Load(); got != want {
+				t.Errorf("%d requests, %v apart, have occupied a processor for %d intervals, want %d", requestCount, gap, got, want)
+			}
+		})
+	}
 }
