@@ -4,12 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"testing"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
+	"github.com/kvd-io/kvd/proto/queue"
 )
 
 // TestMaxInFlightHolds: workers for a queue and for its prefix together run exactly as many of its jobs as the limit allows.
@@ -94,6 +96,18 @@ func TestMaxInFlightWakes(t *testing.T) {
 			"a timeout": func(id string) error {
 				defer time.Sleep(2 * time.Second)
 				return concurrency.NewQueue(cl, name, concurrency.Visibility(time.Second)).Renew(ctx, id)
+			},
+			"an ack in a transaction of release 1.5, which leaves the timer": func(id string) error {
+				defer time.Sleep(2 * time.Second)
+				noError(t, concurrency.NewQueue(cl, name, concurrency.Visibility(time.Second)).Renew(ctx, id))
+				from, _ := queue.PrefixOf(name).Range(queue.Taken)
+				page, err := cl.RangePage(ctx, client.Prefix(from), client.IncludeReserved())
+				noError(t, err)
+				i := slices.IndexFunc(page.KVs, func(kv client.KeyValue) bool {
+					_, state, _ := queue.StateOf(kv.Key)
+					return state == queue.StateTaken
+				})
+				return errorOf(cl.Delete(ctx, page.KVs[i].Key))
 			},
 			"a cross-shard ack": func(id string) error {
 				return errorOf(cl.Transact(ctx, func(tx *client.Tx) error { return errors.Join(tx.Put(otherShard, nil), q.AckTx(tx, id)) }))
