@@ -22,6 +22,8 @@ const (
 	tenantPrefix = "tenants/"
 	tenantQueues = 10_000
 	tenantJobs   = 100_000
+	// quickTenantJobs replaces tenantJobs for the rates, unless there are more queues.
+	quickTenantJobs = 30_000
 
 	// The other queues get probeJobs at probeRate per second during a flood. All handlers take floodHandler.
 	probeJobs    = 800
@@ -147,7 +149,11 @@ func (c *tenantCluster) fill(ctx context.Context, load drainLoad) error {
 
 // compareBacklogs interleaves backlogs of equal size in few queues and in many.
 func (b *tenantBench) compareBacklogs(ctx context.Context, language, few, many int) error {
-	loads := []drainLoad{tenantLoad(tenantJobs, few), tenantLoad(tenantJobs, many)}
+	jobs := tenantJobs
+	if b.quick {
+		jobs = max(quickTenantJobs, many)
+	}
+	loads := []drainLoad{tenantLoad(jobs, few), tenantLoad(jobs, many)}
 	samples := make([][]sample, len(loads))
 	var sys drainSystem
 	for range b.rounds {
@@ -242,8 +248,15 @@ func (c *tenantCluster) measureFlood(ctx context.Context, seed uint64) (result f
 	return result, workers.stop()
 }
 
-// measureIdle gives a tenth of the queues a delayed job, and then measures each language.
+// measureIdle measures the empty cluster, gives a tenth of the queues a delayed job, and then measures each language.
 func (b *tenantBench) measureIdle(ctx context.Context, c *tenantCluster) error {
+	length := time.Duration(b.rounds) * idleRound
+	empty, err := c.observeIdle(ctx, "none, and no queues", length)
+	if err != nil {
+		return err
+	}
+	b.report.Idle = append(b.report.Idle, empty)
+
 	var pushes errgroup.Group
 	for i := 0; i < tenantQueues; i += 10 {
 		pushes.Go(func() error {
@@ -255,7 +268,7 @@ func (b *tenantBench) measureIdle(ctx context.Context, c *tenantCluster) error {
 	}
 
 	for _, sys := range c.kvdSystems() {
-		result, err := c.measureIdleWorkers(ctx, sys, time.Duration(b.rounds)*idleRound)
+		result, err := c.measureIdleWorkers(ctx, sys, length)
 		if err != nil {
 			return fmt.Errorf("%s: %w", sys.name, err)
 		}
@@ -279,21 +292,31 @@ func (c *tenantCluster) measureIdleWorkers(ctx context.Context, sys drainSystem,
 	if err := errors.Join(workers.send("start"), workers.awaitRuns(0)); err != nil {
 		return result, err
 	}
-	if _, err := waitQuiet(ctx, c.kvd, quietWindow); err != nil {
-		return result, err
-	}
 
-	window, err := sys.servers.observeCPU(func() error { return pause(ctx, length) })
+	result, err = c.observeIdle(ctx, sys.name, length)
 	if err != nil {
 		return result, err
 	}
-	result.System = sys.name
-	result.Busiest = 100 * window.busiest.Seconds() / window.elapsed.Seconds()
-	result.Mean = 100 * window.cores() / float64(len(sys.servers))
 	for _, worker := range workers.processes {
 		result.Sockets = max(result.Sockets, len(socketsOf(worker.pid.Load())))
 	}
 	return result, workers.stop()
+}
+
+// observeIdle first waits for the checkpoint, and for the nodes to lower their GOMAXPROCS, which takes as long as after their start.
+func (c *tenantCluster) observeIdle(ctx context.Context, name string, length time.Duration) (idleResult, error) {
+	if err := errors.Join(waitCheckpointed(ctx, c.kvd), pause(ctx, startupTime)); err != nil {
+		return idleResult{}, err
+	}
+	window, err := c.kvd.processes.observeCPU(func() error { return pause(ctx, length) })
+	if err != nil {
+		return idleResult{}, err
+	}
+	return idleResult{
+		System:  name,
+		Busiest: 100 * window.busiest.Seconds() / window.elapsed.Seconds(),
+		Mean:    100 * window.cores() / float64(len(c.kvd.processes)),
+	}, nil
 }
 
 func printTenantTables(w io.Writer, reports []tenantReport) error {
