@@ -1,4 +1,4 @@
-// A worker process of the benchmarks, for BullMQ or kvd's TypeScript client. See main.go for its arguments and protocol.
+// A worker of the benchmarks, for BullMQ or kvd's TypeScript client. See main.go for its arguments and protocol.
 import { randomBytes } from "node:crypto";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
