@@ -83,7 +83,8 @@ func TestAddShard(t *testing.T) {
 		noError(t, err)
 		metrics.WriteString(text)
 	}
-	if got := strings.Count(metrics.String(), "kvd_shard_without_slots{"); got != 1 || !strings.Contains(metrics.String(), `kvd_shard_without_slots{shard="3"} 1`) {
+	got := strings.Count(metrics.String(), "kvd_shard_without_slots{")
+	if got != 1 || !strings.Contains(metrics.String(), `kvd_shard_without_slots{shard="3"} 1`) {
 		t.Errorf("got %d series of kvd_shard_without_slots, want one for shard 3", got)
 	}
 
@@ -120,7 +121,8 @@ func TestLostQuorum(t *testing.T) {
 	page := startBrowser(t).openTab("http://" + c.Node(0).HTTPAddr + "/ui/#/keys/key")
 	page.typeInto(".editor textarea", "new")
 	page.eval(`window.alarms = new Set()
-		new MutationObserver(() => alarms.add(document.querySelector(".alarm").innerText)).observe(document, { subtree: true, childList: true, characterData: true })`)
+		new MutationObserver(() => alarms.add(document.querySelector(".alarm").innerText))
+			.observe(document, { subtree: true, childList: true, characterData: true })`)
 
 	c.Kill(1)
 	c.Kill(2)
