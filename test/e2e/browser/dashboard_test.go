@@ -84,7 +84,7 @@ func TestScriptsInData(t *testing.T) {
 	const hostile = `<img src=x onerror="document.title='evil'"><script>document.title='evil'</script>`
 	message := concurrency.QueuePrefix(hostile) + "r/" + strings.Repeat("0", 27)
 	for _, key := range []string{"a", hostile, message} {
-		if _, err := c.Client().Put(t.Context(), key, []byte(hostile)); err != nil {
+		if _, err := c.Client().Put(t.Context(), key, []byte(hostile), client.AllowReserved()); err != nil {
 			t.Fatal(err)
 		}
 	}
