@@ -459,7 +459,7 @@ func TestListRecovers(t *testing.T) {
 	})
 
 	page := startBrowser(t).openTab(node.URL + "/ui/#/queue/jobs")
-	page.awaitText("Failed to load this list. No majority.")
+	page.awaitText("Failed to load this list. The cluster did not respond (no majority).")
 	serve("first")
 	page.awaitColumn("Name", "first")
 	waiting.Store(nil)
