@@ -246,6 +246,26 @@ func TestLockedSlotIsRetried(t *testing.T) {
 	})
 }
 
+// TestSetFindsUntrackedTimeouts: a set delivers all messages that have timed out, even if their queue tracks fewer and gets no further write.
+func TestSetFindsUntrackedTimeouts(t *testing.T) {
+	const backlog = 20
+	withSet(t, func(t *testing.T, r *testReplica, s *Set) {
+		r.fill(t, 0, 0, backlog)
+		takeFromSet(t, s, backlog)
+		for i := range backlog {
+			r.expire(t, []byte(tenantQueue(0).Key(queue.Timers, queue.OwnBucket(queue.Position(0, 1, uint64(i))+".1"))))
+		}
+
+		delivered := 0
+		for range backlog {
+			delivered += len(takeFromSet(t, s, backlog))
+		}
+		if delivered != backlog {
+			t.Errorf("%d messages were delivered again, want %d", delivered, backlog)
+		}
+	})
+}
+
 // TestUnusedSetsAreDropped: sets that no consumer uses are bounded in number and in time, and leave nothing behind.
 func TestUnusedSetsAreDropped(t *testing.T) {
 	withQueue(t, func(t *testing.T, r *testReplica, q *Queue) {

@@ -35,6 +35,8 @@ type share struct {
 	queue       *Queue
 	part        *logpb.TakePart
 	needsWrites bool // see Queue.prepare
+	// hasUntracked is set if further messages may have timed out. Only an inspection after the take finds them, and no write reports them.
+	hasUntracked bool
 }
 
 // Reserve reserves up to count messages for a take, and sets its parts.
@@ -105,6 +107,7 @@ func (t *SetTake) reserve(ctx context.Context, v *visit, wanted int) (taken int,
 	}
 
 	t.shares[i].part.Count += uint32(taken)
+	t.shares[i].hasUntracked = q.expired.incomplete
 	t.count += taken
 	t.size += taken * q.waiting.meanBytes
 	qs.mu.Lock()
@@ -185,7 +188,7 @@ func (t *SetTake) end(out *fsm.Outcome) {
 
 	s.queues.mu.Lock()
 	for i, sh := range slices.Backward(shares) {
-		sh.queue.endReservation(int(sh.part.Count), sh.part.EndedBuckets, isComplete && !sh.needsWrites)
+		sh.queue.endReservation(int(sh.part.Count), sh.part.EndedBuckets, isComplete && !sh.needsWrites && !sh.hasUntracked)
 		m := s.ring.members[sh.queue.prefix]
 		switch {
 		case out == nil || m == nil || m.position == nil:

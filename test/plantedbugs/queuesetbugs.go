@@ -40,6 +40,10 @@ var queueSetBugs = []bug{
 		queueRuleTest("TestSetWakesOne", "were woken"), []edit{{"shard/queues", `
 			- s.signal(l.toSignal)
 			+ if !BUG { s.signal(l.toSignal) }`}}},
+	{"set-forgets-timeouts", "A worker for a prefix gets only as many of a queue's timed out jobs as the leader tracks.",
+		queueRuleTest("TestSetFindsUntrackedTimeouts", "delivered again"), []edit{{"shard/queues", `
+			- t.shares[i].hasUntracked = q.expired.incomplete
+			+ t.shares[i].hasUntracked = q.expired.incomplete && !BUG`}}},
 	{"ack-frees-no-slot", "A queue at its limit wakes no worker after an ack.",
 		jobTest("TestMaxInFlightWakes", "after an ack"), []edit{{"shard/queues", `
 			- qs.notifySets(end.Prefix, deliveryEnded)
