@@ -56,6 +56,10 @@ var queueSetBugs = []bug{
 		jobTest("TestQueueSetPermissions", "jobs of others"), []edit{{"shard/access", `
 			- if !mayWrite || !u.MayAccessQueuePart(kvdpb.Grant_KIND_READ, p, part) {
 			+ if !mayWrite || !u.MayAccessQueuePart(kvdpb.Grant_KIND_READ, p, part) && !BUG {`}}},
+	{"revocation-stops-set-worker", "A worker for a prefix stops if it loses the permission for one queue during a take.",
+		jobTest("TestQueueSetOutlastsRevocation", "has not started"), []edit{{"server/internal/grpcapi", `
+			- if c.QueueConsumer() != consumer.Permissions {
+			+ if c.QueueConsumer() != consumer.Permissions && !BUG {`}}},
 	{"retried-set-take-unchecked", "After a slot move, the retry of a take from many queues returns whatever was delivered at its revision.",
 		jobTest("TestQueueSetPopIsRepeatable", "after the move"), []edit{{"server/internal/grpcapi", `
 			- if err != nil || checksumOf(resp.Messages) == out.Token {

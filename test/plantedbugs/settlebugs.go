@@ -43,6 +43,6 @@ var settleBugs = []bug{
 		jobTest("TestJobRecordPermissions", "want status 403"), []edit{{"server/internal/grpcapi", `
 			- return letters
 			+ if !BUG { return letters }`}, {"server/internal/grpcapi", `
-			- if err := s.caller(ctx).RequireQueueParts(kvdpb.Grant_KIND_WRITE, parent, queue.Dead).Err(); err != nil {
-			+ if err := s.caller(ctx).RequireQueueParts(kvdpb.Grant_KIND_WRITE, parent, queue.Dead).Err(); err != nil && !BUG {`}}},
+			- if err := c.RequireQueueParts(kvdpb.Grant_KIND_WRITE, parent, queue.Dead).Err(); err != nil {
+			+ if err := c.RequireQueueParts(kvdpb.Grant_KIND_WRITE, parent, queue.Dead).Err(); err != nil && !BUG {`}}},
 }

@@ -102,9 +102,14 @@ func (s *queueService) takeFromSet(
 		return &kvdpb.QueueTakeResponse{Unrecorded: true, IdleConsumers: true}, nil
 	}
 
-	// The set has only queues that the caller may consume. That leaves the read-only mode, which applies to all alike.
+	// The set has only queues that the caller could consume when the request began. A denial for one of them would stop a worker.
+	c := s.caller(ctx)
+	if c.QueueConsumer() != consumer.Permissions {
+		return nil, apierr.Errorf(kvdpb.Reason_REASON_UNAVAILABLE, "the permissions have changed during the take: retry the request")
+	}
+	// That leaves the read-only mode, which applies to all queues alike.
 	if len(op.Parts) > 0 {
-		if err := s.authorizeTake(ctx, queue.Prefix(op.Parts[0].Prefix), req); err != nil {
+		if err := authorizeTake(c, queue.Prefix(op.Parts[0].Prefix), req); err != nil {
 			return nil, err
 		}
 	}

@@ -170,6 +170,53 @@ func TestQueueSetPassesStuckQueues(t *testing.T) {
 	})
 }
 
+// TestQueueSetOutlastsRevocation: a worker continues if it loses the permission for a queue from which a take has just reserved a job.
+func TestQueueSetOutlastsRevocation(t *testing.T) {
+	var stalls atomic.Bool
+	cfg := Config{Nodes: 1, Shards: 2, SameDate: true, ClusterKeyFile: gatewayClusterKey(t), OnTxnStep: func(_ string, step shard.TxnStep) {
+		if string(step) == twophase.StepPrepared && stalls.Load() {
+			time.Sleep(20 * time.Second)
+		}
+	}}
+	withSettledCluster(t, cfg, func(t *testing.T, c *Cluster, _ *client.Client, m *client.Map) {
+		ctx, admin := t.Context(), c.EnableAccessControl(t.Context())
+		names, anchor := tenantsOn(m, 1, 3), tenantsOn(m, 2, 1)[0]
+		var grants []client.Permission
+		for _, name := range names {
+			prefix := concurrency.QueuePrefix(name)
+			grants = append(grants, client.Permission{Kind: "read", Prefix: prefix}, client.Permission{Kind: "write", Prefix: prefix})
+		}
+		worker := c.Connect("worker", client.Config{Token: tokenWithGrants(t, admin, "some", grants...)})
+		revoked, busy, kept := names[0], concurrency.NewQueue(admin, names[1]), names[2]
+		pushEach(t, admin, 200, "", revoked)
+
+		// Each take from the set waits briefly for a pop, which waits for a due job whose cancel is in doubt.
+		var blocked sync.WaitGroup
+		defer blocked.Wait()
+		pushNamed(t, busy, "due", true, concurrency.PushDelay(2*time.Second))
+		stalls.Store(true)
+		blocked.Go(func() {
+			_, _ = admin.Transact(timeoutContext(t, time.Minute), func(tx *client.Tx) error {
+				return errors.Join(tx.Increment(anchor, 1), errorOf(busy.CancelJobTx(tx, "due")))
+			})
+		})
+		time.Sleep(6 * time.Second)
+		stalls.Store(false)
+		blocked.Go(func() { _, _ = busy.TryPop(timeoutContext(t, time.Minute)) })
+		time.Sleep(100 * time.Millisecond)
+
+		jobs := newTenantJobs()
+		w := startWorker(t, concurrency.NewQueueSet(worker, "hooks/"), jobs.handle)
+		defer w.stop()
+		for range 5 {
+			time.Sleep(55 * time.Millisecond)
+			noError(t, errorOf(admin.Admin().UpdateRole(ctx, client.RoleChange{Name: "some", Revoke: grants[:2]})))
+			jobs.wantServed(t, admin, time.Second, kept)
+			noError(t, errorOf(admin.Admin().UpdateRole(ctx, client.RoleChange{Name: "some", Grant: grants[:2]})))
+		}
+	})
+}
+
 // TestQueueSetPassesLostShard: a shard without a quorum holds up neither the pops nor the acks of the others.
 func TestQueueSetPassesLostShard(t *testing.T) {
 	withSettledCluster(t, Config{Nodes: 5, Shards: 5}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
