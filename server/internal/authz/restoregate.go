@@ -25,7 +25,7 @@ func (a *Authenticator) mustAwaitRestore(ctx context.Context, c *Caller, method 
 	return MetadataValue(ctx, restorerKey) == "" || !c.HasClusterGrant(kvdpb.Grant_KIND_ADMIN)
 }
 
-// accessesData reports whether a method uses keys, leases or locks, or is part of a backup or restore.
+// accessesData reports whether a method uses keys, leases, locks or queues, or is part of a backup or restore.
 func accessesData(method string) bool {
 	switch method {
 	case kvdpb.Cluster_CreateSpace_FullMethodName, kvdpb.Access_GetAccessRecords_FullMethodName:
@@ -35,5 +35,5 @@ func accessesData(method string) bool {
 	}
 
 	service, _, _ := strings.Cut(strings.TrimPrefix(method, "/kvd.v1."), "/")
-	return service == "KV" || service == "Lease" || service == "Lock" || service == "Backup"
+	return service == "KV" || service == "Lease" || service == "Lock" || service == "Queue" || service == "Backup"
 }

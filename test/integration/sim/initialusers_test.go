@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/internal/archive"
 	"github.com/kvd-io/kvd/internal/secure"
 	"github.com/kvd-io/kvd/proto/etcdpb"
@@ -173,6 +174,7 @@ func TestAwaitRestore(t *testing.T) {
 		old := Start(t, cfg)
 		source := old.Connect("source", client.Config{Token: oldToken})
 		put(t, source, "k", "v")
+		pushEach(t, source, 1, "", "hooks/a")
 		reader, err := source.Admin().UpdateUser(ctx, client.UserChange{Name: "reader", Create: true, AddRoles: []string{"backup"}, Token: new(client.NewToken)})
 		noError(t, err)
 		store := archive.New(archive.FolderStore(t.TempDir()))
@@ -187,6 +189,8 @@ func TestAwaitRestore(t *testing.T) {
 		c.Token = token
 		admin, restorer := c.Connect("app", client.Config{}), c.Connect("restorer", client.Config{Restorer: true})
 		etcd := etcdpb.NewKVClient(c.ConnectEtcd("etcd")[0].ClientConn)
+		jobs := newTenantJobs()
+		defer startWorker(t, concurrency.NewQueueSet(admin, "hooks/"), jobs.handle).stop()
 		backups := t.TempDir()
 		var follower routines
 		follower.begin(ctx)
@@ -205,6 +209,9 @@ func TestAwaitRestore(t *testing.T) {
 		if files, _ := os.ReadDir(backups); len(files) > 0 {
 			t.Errorf("the closed cluster was backed up to %v", files)
 		}
+		if got := jobs.of("hooks/a"); len(got) > 0 {
+			t.Errorf("the closed cluster has delivered the jobs %+v", got)
+		}
 
 		_, err = store.Restore(ctx, restorer, base, archive.RestoreOptions{Initial: true})
 		noError(t, err)
@@ -219,6 +226,9 @@ func TestAwaitRestore(t *testing.T) {
 		noError(t, err)
 		if files, _ := os.ReadDir(backups); len(files) == 0 {
 			t.Error("the open cluster has no backup")
+		}
+		if got := jobs.of("hooks/a"); len(got) != 1 {
+			t.Errorf("the open cluster has delivered the jobs %+v, want one", got)
 		}
 	})
 }
