@@ -45,7 +45,8 @@ func StateOf(key string) (p Prefix, s State, ok bool) {
 func (p Prefix) Name() string {
 	name := strings.TrimSuffix(strings.TrimPrefix(string(p), Root), "/")
 	inner := strings.TrimSuffix(strings.TrimPrefix(name, "{"), "}")
-	hasTwoTags := strings.Contains(inner, "}") && strings.Contains(inner, "{") && PrefixOf(name) == p
+	tagEnd := strings.IndexByte(inner, '}')
+	hasTwoTags := tagEnd >= 0 && tagEnd < strings.IndexByte(inner, '{') && PrefixOf(name) == p
 	if !hasTwoTags && PrefixOf(inner) == p {
 		return inner
 	}

@@ -104,7 +104,8 @@ func FuzzKeyOf(f *testing.F) {
 
 // TestName: a queue is listed under the name that begins like those of its neighbors, even if that ends in a brace.
 func TestName(t *testing.T) {
-	for name, want := range map[string]string{"x": "x", "{x}": "x", "{x}/y": "{x}/y", "{x}/{y}": "{x}/{y}", "a{b": "a{b", "a}b": "a}b", "}{": "}{"} {
+	names := map[string]string{"x": "x", "{x}": "x", "{x}/y": "{x}/y", "{x}/{y}": "{x}/{y}", "a{b": "a{b", "a}b": "a}b", "}{": "}{", "x/{}": "x/{}"}
+	for name, want := range names {
 		if got := PrefixOf(name).Name(); got != want {
 			t.Errorf("the queue %q has the name %q, want %q", name, got, want)
 		}
