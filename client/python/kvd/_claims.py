@@ -98,7 +98,6 @@ class Job(Message):
 
     queue: str = field(default="", compare=False)  # that has delivered it; for a dead letter, the companion
     _claim: _Claim = field(default_factory=_Claim, compare=False, repr=False)
-    _worked_on: str = field(default="", compare=False, repr=False)  # the name or prefix that was passed to work
 
     @property
     def lost(self) -> bool:
@@ -115,10 +114,10 @@ def _copied_job(fields: dict[str, Any], lost: bool) -> Job:
 
 
 def _queue_of(queue: str, message: Message) -> str:
-    """Returns the queue in which a delivery is settled."""
+    """Returns the queue in which a delivery is settled. That of a job may be a companion, or under a prefix."""
     if not isinstance(message, Message):
         raise TypeError(f"message must be a Message from pop or a Job, not {type(message).__name__}")
-    return message.queue if isinstance(message, Job) and queue == message._worked_on else queue
+    return message.queue if isinstance(message, Job) and message.queue else queue
 
 
 def _require_not_lost(message: Message) -> None:

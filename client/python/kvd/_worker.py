@@ -220,7 +220,7 @@ class _Worker:
         has_more = len(popped.messages) == count and popped.shard == feed.shard
         has_handlers = self._feeds.end_pop(feed, bool(popped.messages), has_more, now)
         for message in popped.messages:
-            job = Job(**_message_fields(message), queue=message["queue"], _worked_on=self._selection.name)
+            job = Job(**_message_fields(message), queue=message["queue"])
             delivery = _Delivery(job, now, popped.taken, bool(message.get("alone")), self._main, popped.shard)
             release = None if has_handlers else _RELEASE
             if has_handlers and delivery.is_alone and not self._is_stopping:

@@ -169,6 +169,18 @@ class TestBlocking(ScriptedCase):
             until(lambda: self.sent("ack") == ["t/a", "t/a"])
         self.assertEqual([line for line in self.logs if "not in flight" in line], [])
 
+    def test_dead_letter_is_acknowledged_under_its_original_queue(self) -> None:
+        async def handle(job: kvd.Job) -> None:
+            kvd.Client([self.node.url]).transact(lambda tx: tx.ack("t/{a}", job))
+            self.started.append(job.queue)
+
+        self.deliver_from(1, "t/{a}/.dead")
+        with self.working(self.client, "t/", handle, dead=True, **OPTIONS):
+            self.find(1)
+            until(lambda: self.started)
+        [commit] = [json.loads(request.body) for request in self.node.requests if request.path == "txn"]
+        self.assertEqual(commit["then"], [{"ack": {"queue": "t/{a}/.dead", "id": "m"}}])
+
     def test_ack_in_a_transaction_names_the_queue_of_the_job(self) -> None:
         async def handle(job: kvd.Job) -> None:
             kvd.Client([self.node.url]).transact(lambda tx: tx.ack(job.queue, job))
