@@ -4,9 +4,11 @@ package browser
 
 import (
 	"fmt"
+	"sync/atomic"
 	"testing"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/internal/jsonapi"
 )
 
 // awaitDraft waits until the only text area within an element has a text and the focus.
@@ -89,4 +91,48 @@ func TestDrafts(t *testing.T) {
 	p.click("Create")
 	p.awaitText("version 1")
 	p.wantNoText("Unsaved text")
+}
+
+// TestFilterKeepsText: a filter keeps its text if a refresh empties its list, or takes the list away.
+func TestFilterKeepsText(t *testing.T) {
+	t.Parallel()
+	var archives atomic.Pointer[[]client.ArchiveReport]
+	setArchives := func(reports ...client.ArchiveReport) { archives.Store(&reports) }
+	var isDenied atomic.Bool
+	setArchives(client.ArchiveReport{Archive: "s3://nightly", Revision: 1})
+	p := startBrowser(t).openTab(fakeNode(t, func(path string) any {
+		switch {
+		case path == "whoami" && isDenied.Load():
+			return map[string]any{"mode": "on", "user": "typist", "roles": []string{}, "rights": []string{}}
+		case path == "archives":
+			return jsonapi.NewArchives(*archives.Load())
+		}
+		return apiResponse(healthyCluster(), path)
+	}).URL + "/ui/#/backups")
+	const filter = `document.querySelector("main [type=search]")`
+	wantFilter := func(when, want string) {
+		t.Helper()
+		p.awaitTrue(filter + " != null")
+		if got := p.eval(filter + `.checkVisibility() && ` + filter + `.value`); got != want {
+			t.Errorf("%s: got the filter %q, want %q", when, fmt.Sprint(got), want)
+		}
+	}
+
+	p.awaitText("s3://nightly")
+	p.typeInto("main [type=search]", "night")
+	setArchives()
+	p.awaitText("No backups are registered.")
+	wantFilter("in an empty list", "night")
+
+	isDenied.Store(true)
+	p.awaitTrue(filter + " == null")
+	setArchives(client.ArchiveReport{Archive: "s3://nightly", Revision: 1})
+	isDenied.Store(false)
+	wantFilter("after a lost permission", "night")
+
+	p.click("Overview")
+	p.awaitText("Replica placement")
+	p.click("Backups")
+	p.awaitText("Restore point age")
+	wantFilter("on the next visit", "")
 }

@@ -175,6 +175,11 @@ export function tableCard(options) {
   let items = [], page = 0, emptyText = ""
   const view = listView(options, () => true, () => go(0))
 
+  // Text that the user has typed stays until the next page, even if a refresh empties the list or takes it away.
+  let hasTyped = false
+  view.filter.addEventListener("input", () => { hasTyped = true })
+  addEventListener("hashchange", () => { hasTyped = false })
+
   function go(wantedPage) {
     page = wantedPage
     view.forget()
@@ -182,7 +187,7 @@ export function tableCard(options) {
   }
 
   function show() {
-    view.filter.hidden = items.length === 0
+    view.filter.hidden = items.length === 0 && !hasTyped
     let rows = matching(options, items, spelledOut(view.filter.value).trim().toLowerCase())
     if (view.order.column) rows = rows.toSorted(compareBy(view.order.column, view.order.direction))
     page = Math.max(0, Math.min(page, Math.ceil(rows.length / pageSize) - 1))
@@ -195,7 +200,7 @@ export function tableCard(options) {
     items = latest
     emptyText = empty
     view.showFooter(footer)
-    if (!view.card.isConnected) {
+    if (!view.card.isConnected && !hasTyped) {
       view.filter.value = spelledOut(query)
       page = 0
       view.forget()
