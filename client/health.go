@@ -48,9 +48,9 @@ func (a *Admin) Health(ctx context.Context) (Health, error) {
 	return h, nil
 }
 
-// Unavailable reports whether the shard has slots but no reachable leader. A new shard gets slots only once it has a leader, and
-// holds no keys until then.
-func (s *ShardStatus) Unavailable() bool { return s.Leader == "" && s.Slots > 0 }
+// Unavailable reports whether the shard has slots or is receiving some, but has no reachable leader. Slots move to a new shard only
+// once it has a leader. If it then loses quorum during a handover, no shard serves them, although the map still names their source.
+func (s *ShardStatus) Unavailable() bool { return s.Leader == "" && (s.Slots > 0 || s.Receiving) }
 
 // leaderProblem describes why the shard has no reachable leader.
 func (s *ShardStatus) leaderProblem() string {

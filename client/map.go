@@ -64,6 +64,8 @@ type MapShard struct {
 	Weight   uint32   // relative share of the slots
 	Slots    int      // slots owned
 	Leaving  bool     // the shard is being removed: its slots move to other shards
+	// Receiving is set while slots move to the shard. It may own some of them before Slots counts them.
+	Receiving bool
 }
 
 // ClusterMap returns one node's view of the cluster map, which may be stale. Errors: ErrUnavailable, ErrClosed and ctx.Err().
@@ -127,12 +129,13 @@ func (a *Admin) newMap(resp *kvdpb.GetMapResponse, err error) (*Map, error) {
 	m.Spaces = spacesOf(pb, &m.Owners)
 	for _, s := range pb.Shards {
 		m.Shards = append(m.Shards, MapShard{
-			ID:       s.Id,
-			Replicas: s.Replicas,
-			Copies:   nonVotingNodes(s),
-			Weight:   max(s.Weight, 1),
-			Slots:    slots[s.Id],
-			Leaving:  s.Leaving,
+			ID:        s.Id,
+			Replicas:  s.Replicas,
+			Copies:    nonVotingNodes(s),
+			Weight:    max(s.Weight, 1),
+			Slots:     slots[s.Id],
+			Leaving:   s.Leaving,
+			Receiving: slices.ContainsFunc(pb.Moves, func(move *kvdpb.Move) bool { return move.To == s.Id }),
 		})
 	}
 

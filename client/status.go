@@ -75,6 +75,7 @@ type ShardStatus struct {
 	BytesInUse uint64
 	Slots      int
 	Leaving    bool // the shard is being removed: its slots move to other shards
+	Receiving  bool // slots are moving to the shard
 	// FailedCalls is the number of requests to the shard that failed in the last ten seconds.
 	FailedCalls int
 	// SlowestCall is the highest request latency in that period, including requests in flight. It is 0 if all were
@@ -239,7 +240,7 @@ func (n *NodeStatus) merge(resp *kvdpb.NodeStatusResponse, clusterLevel int) {
 // mergeShard merges the nodes' responses for a shard. If several replicas claim to lead it, the one with the
 // highest term is the leader. leader is the one that the node with the map has reported, or "".
 func mergeShard(ms MapShard, leader string, responses []*kvdpb.NodeStatusResponse) ShardStatus {
-	status := ShardStatus{ID: ms.ID, Slots: ms.Slots, Leaving: ms.Leaving}
+	status := ShardStatus{ID: ms.ID, Slots: ms.Slots, Leaving: ms.Leaving, Receiving: ms.Receiving}
 	var best *kvdpb.ReplicaStatus   // the leader, or else the most up-to-date replica
 	var newest *kvdpb.ReplicaStatus // the replica with the highest term among those that know a leader
 	for _, id := range ms.Replicas {

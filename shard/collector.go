@@ -115,7 +115,7 @@ func newCollector(n *Node) *collector {
 		locks:    desc("kvd_lock_tickets", "Holders and waiters of the shard's locks."),
 		epoch:    labelled("kvd_map_epoch", "Epoch of the cluster map."),
 		shards:   labelled("kvd_map_shards", "Shards in the cluster map, including the meta shard. Each has one leader."),
-		slotless: desc("kvd_shard_without_slots", "1 for each shard that owns no slots, because it is new or leaving. Reported by the meta shard's leader."),
+		slotless: desc("kvd_shard_without_slots", "1 for each new or leaving shard that neither owns nor receives slots. Reported by the meta shard's leader."),
 		mapNodes: labelled("kvd_map_nodes", "Nodes in the cluster map."),
 		unfinalized: labelled("kvd_upgrade_unfinalized",
 			"1 if all nodes run a new release, but the upgrade has not been finalized."),
@@ -280,7 +280,7 @@ func (c *collector) collectGroup(r *Replica, l *replica.Leadership, m *Map, gaug
 func (c *collector) collectCluster(m *Map, gauge gaugeFunc) {
 	// Only the leader reports this: a node with an outdated map would hide the outage of a shard that has since got slots.
 	for _, s := range m.Shards {
-		if !m.HasSlots(s.Id) {
+		if !m.MayHaveSlots(s.Id) {
 			gauge(c.slotless, 1, strconv.FormatUint(uint64(s.Id), 10))
 		}
 	}

@@ -54,6 +54,8 @@ type Shard struct {
 	Copies       []Replica `json:"copies"` // non-voting replicas
 	// Leaving is set while the shard is being removed.
 	Leaving bool `json:"leaving,omitempty"`
+	// Receiving is set while slots move to the shard.
+	Receiving bool `json:"receiving,omitempty"`
 	// FailedCalls and SlowestCallMS cover the last ten seconds. SlowestCallMS is 0 if no request took longer than a second.
 	FailedCalls   int   `json:"failed_calls,omitempty"`
 	SlowestCallMS int64 `json:"slowest_call_ms,omitempty"`
@@ -107,6 +109,7 @@ func NewStatus(st client.Status) Status {
 			BytesInUse:    s.BytesInUse,
 			Slots:         s.Slots,
 			Leaving:       s.Leaving,
+			Receiving:     s.Receiving,
 			Replicas:      NewReplicas(s.Replicas),
 			Copies:        NewReplicas(s.Copies),
 			FailedCalls:   s.FailedCalls,

@@ -90,10 +90,10 @@ func hashOwners(owners *[slot.Count]uint32) uint64 {
 	return max(binary.BigEndian.Uint64(sum[:]), 1)
 }
 
-// HasSlots reports whether a shard owns any slots.
-func (m *Map) HasSlots(shard uint32) bool {
-	_, found := slices.BinarySearch(m.slotOwners, shard)
-	return found
+// MayHaveSlots reports whether a shard owns slots, or is the destination of a move. The map learns of a handover only afterwards.
+func (m *Map) MayHaveSlots(shard uint32) bool {
+	_, isOwner := slices.BinarySearch(m.slotOwners, shard)
+	return isOwner || slices.ContainsFunc(m.Moves, func(move *kvdpb.Move) bool { return move.To == shard })
 }
 
 // IsRemoved reports whether a shard has been removed from the cluster.

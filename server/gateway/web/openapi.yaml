@@ -1362,6 +1362,7 @@ components:
               bytes_in_use: {type: integer, format: int64}
               slots: {type: integer, format: int64}
               leaving: {type: boolean, description: The shard is being removed}
+              receiving: {type: boolean, description: Slots are moving to the shard}
               replicas: {type: array, items: {$ref: "#/components/schemas/Replica"}}
               copies: {type: array, items: {$ref: "#/components/schemas/Replica"}, description: Learners (non-voting replicas)}
               failed_calls: {type: integer, format: int64, description: The number of failed requests in the last 10 seconds}

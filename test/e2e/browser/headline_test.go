@@ -107,6 +107,9 @@ func TestHeadline(t *testing.T) {
 		{"two nodes are dead", func(c *diagnostics.Cluster) {
 			setNodesDown(c, "n2", "n3")
 		}, []string{"The cluster is unavailable.", "KvdNoLeader", "Bring n2 and n3 back online"}},
+		{"a new shard fails while it gets slots", func(c *diagnostics.Cluster) {
+			c.Health.Status.Shards = append(c.Health.Status.Shards, client.ShardStatus{ID: 3, Receiving: true, Replicas: []client.ReplicaStatus{{Node: "n1"}}})
+		}, []string{"1 of 3 shards is unavailable.", "KvdNoLeader"}},
 		{"an upgrade waits", func(c *diagnostics.Cluster) {
 			for i := range c.Health.Status.Nodes {
 				c.Health.Status.Nodes[i].FeatureLevel = 1

@@ -83,6 +83,42 @@ func TestHandOverFromSourceWithoutQuorum(t *testing.T) {
 	}
 }
 
+// TestNewShardLosesQuorumInHandover: the map gives the shard no slots yet, but their source has given them up. So that is an outage.
+func TestNewShardLosesQuorumInHandover(t *testing.T) {
+	trap := &stepTrap{step: twophase.StepDecide}
+	withTxnFleet(t, Config{Nodes: 9, Shards: 1, OnTxnStep: trap.onStep}, 1, func(t *testing.T, f *txnFleet) {
+		cl, reached := f.clients[0], trap.arm()
+		_, _, err := cl.Admin().Reshard(f.ctx, client.ShardChange{Add: 1}, false /* dryRun */)
+		noError(t, err)
+		destination := f.Node(<-reached).Map().Shards[1]
+		for _, node := range f.Names() {
+			if got := f.Metric(node, "kvd_shard_without_slots", ""); got != 0 {
+				t.Errorf("%s exempts %v shards from KvdNoLeader, want 0", node, got)
+			}
+		}
+
+		f.isolateEach(destination.Replicas)
+		defer f.Net.Heal()
+		time.Sleep(10 * time.Second)
+
+		var putErr error
+		for i := 0; i < 100 && putErr == nil; i++ {
+			_, putErr = cl.Put(timeoutContext(t, 5*time.Second), fmt.Sprint("key", i), nil)
+		}
+		if putErr == nil {
+			t.Fatalf("all keys are available without %v, want some without an owner", destination.Replicas)
+		}
+		health, err := cl.Admin().Health(f.ctx)
+		noError(t, err)
+		if shards := health.Status.Shards; shards[0].Leader == "" || shards[1].Slots > 0 {
+			t.Fatalf("got the shards %+v, want the first with a leader and all slots", shards)
+		}
+		if health.Serving {
+			t.Errorf("got a cluster that is serving, with the problems %q, want an outage", health.Problems)
+		}
+	})
+}
+
 // TestHandOverFromSlowSource: slots move although their source always takes longer to prepare than the destination stays latched,
 // and slow readers of hot keys are waiting there.
 func TestHandOverFromSlowSource(t *testing.T) {

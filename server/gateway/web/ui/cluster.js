@@ -25,8 +25,11 @@ function nodeHealth(node) {
   return { tone: "ok", label: "ready" }
 }
 
+// The map learns of a handover only afterwards, so a shard that is receiving slots may have some already.
+const hasSlots = shard => shard.slots > 0 || Boolean(shard.receiving)
+
 // withSlots omits the shards that hold no keys, because they are new or about to be removed. Their state affects no request.
-export const withSlots = shards => shards.filter(x => x.slots > 0)
+export const withSlots = shards => shards.filter(hasSlots)
 
 /**
  * outageOf says how many shards are unavailable, if any are.
@@ -40,7 +43,7 @@ export function outageOf(shards) {
 
 /** @returns {Status} */
 export function shardStatus(shard) {
-  const { tone, label } = shard.slots > 0 ? shardHealth(shard) : { tone: "info", label: shard.leader ? "waiting for slots" : "starting" }
+  const { tone, label } = hasSlots(shard) ? shardHealth(shard) : { tone: "info", label: shard.leader ? "waiting for slots" : "starting" }
   if (!shard.leaving) return { tone, label }
   return ["ok", "info"].includes(tone) ? { tone: "info", label: "leaving" } : { tone, label: label + ", leaving" }
 }
@@ -62,7 +65,7 @@ const severity = { ok: 0, info: 1, warn: 2, bad: 3 }
 /** @type {<T>(items: T[], statusOf: (item: T) => Status) => T[]} */
 export const worstFirst = (items, statusOf) => items.toSorted((a, b) => severity[statusOf(b).tone] - severity[statusOf(a).tone])
 
-export const isUnderReplicated = shard => shard.slots > 0 && shard.replicas.some(r => !r.role)
+export const isUnderReplicated = shard => hasSlots(shard) && shard.replicas.some(r => !r.role)
 
 // failuresLeft returns how many more replicas a shard can lose and keep its quorum, or -1 if it has no leader.
 export function failuresLeft(shard) {
@@ -82,7 +85,7 @@ export const joinNodes = (cluster, plan, samples) => cluster.nodes.map(n => ({
  * isStarting reports whether a replica of a new shard does not exist yet, although its node is reachable.
  * @type {(shard: object, replica: object, nodes: object[]) => boolean}
  */
-export const isStarting = (shard, replica, nodes) => !replica.role && shard.slots === 0 && nodes.some(n => n.id === replica.node && n.alive)
+export const isStarting = (shard, replica, nodes) => !replica.role && !hasSlots(shard) && nodes.some(n => n.id === replica.node && n.alive)
 
 export function readyNodes(nodes) {
   const ready = nodes.filter(n => n.alive && !n.problem).length
