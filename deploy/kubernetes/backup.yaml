@@ -38,7 +38,7 @@ spec:
       containers:
         - name: follow
           args: [backup, follow, $(BACKUP), --keep=$(KEEP)]
-          image: "registry.example.com/kvd:1.5.0"
+          image: "registry.example.com/kvd:1.6.0"
           command: [kvctl]
           envFrom:
             - secretRef: {name: "kvd-backup"}
@@ -107,7 +107,7 @@ spec:
           initContainers:
             - name: verify
               args: [backup, verify, $(BACKUP)]
-              image: "registry.example.com/kvd:1.5.0"
+              image: "registry.example.com/kvd:1.6.0"
               command: [kvctl]
               envFrom:
                 - secretRef: {name: "kvd-backup"}
@@ -133,7 +133,7 @@ spec:
           containers:
             - name: drill
               args: [backup, drill, $(BACKUP)]
-              image: "registry.example.com/kvd:1.5.0"
+              image: "registry.example.com/kvd:1.6.0"
               command: [kvctl]
               envFrom:
                 - secretRef: {name: "kvd-backup"}

@@ -105,7 +105,7 @@ spec:
           labelSelector: {matchLabels: {app: kvd}}
       containers:
         - name: kvd
-          image: "registry.example.com/kvd:1.5.0"
+          image: "registry.example.com/kvd:1.6.0"
           args:
             - start
             - --name=$(POD)

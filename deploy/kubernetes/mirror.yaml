@@ -36,7 +36,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: follow
-          image: "registry.example.com/kvd:1.5.0"
+          image: "registry.example.com/kvd:1.6.0"
           command: [kvctl]
           args: ["--context=west", mirror, follow, "east"]
           env:

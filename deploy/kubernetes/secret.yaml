@@ -58,7 +58,7 @@ spec:
       serviceAccountName: kvd-secret
       containers:
         - name: create-secret
-          image: "registry.example.com/kvd:1.5.0"
+          image: "registry.example.com/kvd:1.6.0"
           command: [kvctl, kubernetes]
           args: [create-secret, kvd]
           terminationMessagePolicy: FallbackToLogsOnError

@@ -9,7 +9,7 @@ import (
 
 // Version is the semantic version of this source tree. The Makefile reads it from this line, and TestVersionsAgree
 // checks the files that repeat it.
-const Version = "1.5.0"
+const Version = "1.6.0"
 
 // linkedCommit is set at link time to the output of scripts/commit.sh, which works even with -buildvcs=false.
 var linkedCommit string
