@@ -18,15 +18,18 @@ import (
 func TestVersionsAgree(t *testing.T) {
 	const image = `/kvd:([^"\s]+)`
 	for file, pattern := range map[string]string{
-		"deploy/helm/kvd/Chart.yaml":    `(?m)^(?:version|appVersion): (.*)`,
-		"deploy/kubernetes/kvd.yaml":    image,
-		"deploy/kubernetes/backup.yaml": image,
-		"deploy/kubernetes/secret.yaml": image,
-		"deploy/kubernetes/mirror.yaml": image,
-		"deploy/Containerfile":          `ARG VERSION=(.*)`,
-		"docs/operations/deployment.md": `kvd[_:](\d[\d.]+)`,
-		"docs/operations/kubernetes.md": `kvd:(\d[\d.]+)`,
-		"docs/internals/formats.md":     `\| current \| (\S+) \|`,
+		"deploy/helm/kvd/Chart.yaml":     `(?m)^(?:version|appVersion): (.*)`,
+		"deploy/kubernetes/kvd.yaml":     image,
+		"deploy/kubernetes/backup.yaml":  image,
+		"deploy/kubernetes/secret.yaml":  image,
+		"deploy/kubernetes/mirror.yaml":  image,
+		"deploy/Containerfile":           `ARG VERSION=(.*)`,
+		"docs/operations/deployment.md":  `kvd[_:](\d[\d.]+)`,
+		"docs/operations/kubernetes.md":  `kvd:(\d[\d.]+)`,
+		"client/python/build_backend.py": `VERSION = "(.*)"`,
+		"client/typescript/package.json": `"version": "(.*)"`,
+		"docs/operations/monitoring.md":  `(\d+\.\d+\.\d+) +ready`,
+		"docs/internals/formats.md":      `\| current \| (\S+) \|`,
 	} {
 		text, err := os.ReadFile("../../" + file)
 		if err != nil {
