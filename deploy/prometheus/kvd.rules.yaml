@@ -18,11 +18,11 @@ groups:
           runbook_url: https://github.com/kvd-io/kvd/blob/main/docs/operations/alerts.md#kvdnospare
 
       # A shard has a leader if any replica reports one, so an unscraped leader does not count as missing.
-      # Nodes running the first release export only kvd_shard_leader. A shard without slots needs no leader.
+      # A shard without slots needs no leader.
       - alert: KvdNoLeader
         expr: |
           max by (cluster) (kvd_map_shards)
-            - sum by (cluster) (max by (cluster, shard) (kvd_shard_without_slots or kvd_shard_has_leader or kvd_shard_leader)) > 0
+            - sum by (cluster) (max by (cluster, shard) (kvd_shard_without_slots or kvd_shard_has_leader)) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
