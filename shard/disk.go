@@ -145,6 +145,9 @@ func newDisk(n *Node, budget *store.MemoryBudget) *disk {
 		}),
 	}
 
+	// The metrics may be read before the first check, and 0 would look like a full disk.
+	free, _, _ := vfs.Space(d.files, d.dir)
+	d.freeGauge.Set(float64(free))
 	n.cfg.Registry.MustRegister(d.freeGauge, d.fullGauge)
 	return d
 }
