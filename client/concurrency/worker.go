@@ -245,7 +245,11 @@ func (w *worker) isFinal(err error) bool {
 	return isPermanent(err) || (needsLevel && errors.Is(err, client.ErrRefused))
 }
 
+// isPermanent reports whether a retry cannot help. After an unknown outcome, only a retry tells which queue of a set is denied.
 func isPermanent(err error) bool {
+	if errors.Is(err, client.ErrOutcomeUnknown) && errors.Is(err, client.ErrDenied) {
+		return false
+	}
 	permanent := []error{client.ErrInvalid, client.ErrDenied, client.ErrUnauthenticated, client.ErrOnlySocket, client.ErrClosed}
 	return secure.IsPermanent(err) || slices.ContainsFunc(permanent, func(cause error) bool { return errors.Is(err, cause) })
 }
