@@ -63,7 +63,11 @@ func (c *Caller) selectorDenial(s queue.Selector) *apierr.Error {
 	if queue.IsPrefix(grant) { // that would be the permission for one queue
 		grant = strings.TrimRight(grant, "/")
 	}
-	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", description, adminAdvice, c.grantCommand("read,write", grant))
+	command := c.grantCommand("read,write", grant)
+	if !strings.ContainsAny(s.NamePrefix, "{}") { // a name without a tag is stored in braces
+		command += " && " + c.grantCommand("read,write", queue.Root+"{"+s.NamePrefix)
+	}
+	return apierr.Errorf(kvdpb.Reason_REASON_DENIED, "%s%s%s", description, adminAdvice, command)
 }
 
 // RequireScan requires permission to read all keys of a range, or those of one queue in it. The handler must apply ScanFilter.

@@ -301,6 +301,12 @@ func TestQueueSetPermissions(t *testing.T) {
 		if !errors.Is(err, client.ErrDenied) || !strings.Contains(err.Error(), "read,write 'queue/{t}'") {
 			t.Errorf("got %v, want a denial with advice", err)
 		}
+		err = concurrency.NewQueueSet(connect("other", readWrite("queue/other/")...), "hooks/").Work(ctx, jobs.handle)
+		for _, want := range []string{"read,write queue/hooks/", "read,write 'queue/{hooks/'"} {
+			if !errors.Is(err, client.ErrDenied) || !strings.Contains(err.Error(), want) {
+				t.Errorf("got %v, want a denial with the advice %s", err, want)
+			}
+		}
 		defer startWorker(t, concurrency.NewQueueSet(connect("tag", readWrite("queue/{t}")...), "{t}/"), jobs.handle).stopWithoutErrors()
 		all := concurrency.NewQueueSet(connect("all", readWrite("queue/hooks/")...), "hooks/")
 		defer startWorker(t, all, jobs.handle, concurrency.Concurrency(5)).stopWithoutErrors()
