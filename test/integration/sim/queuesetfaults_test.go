@@ -217,18 +217,22 @@ func TestQueueSetOutlastsRevocation(t *testing.T) {
 	})
 }
 
+// shardApartFromFirst returns a shard, and a majority of its nodes that have no replica of shard 1.
+func shardApartFromFirst(m *client.Map) (id uint32, nodes []string) {
+	replicasOf := func(id uint32) []string {
+		return slices.Clone(m.Shards[slices.IndexFunc(m.Shards, func(s client.MapShard) bool { return s.ID == id })].Replicas)
+	}
+	for id = 1; len(nodes) < 2; {
+		id++
+		nodes = slices.DeleteFunc(replicasOf(id), func(node string) bool { return slices.Contains(replicasOf(1), node) })
+	}
+	return id, nodes
+}
+
 // TestQueueSetPassesLostShard: a shard without a quorum holds up neither the pops nor the acks of the others.
 func TestQueueSetPassesLostShard(t *testing.T) {
 	withSettledCluster(t, Config{Nodes: 5, Shards: 5}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
-		replicasOf := func(id uint32) []string {
-			return slices.Clone(m.Shards[slices.IndexFunc(m.Shards, func(s client.MapShard) bool { return s.ID == id })].Replicas)
-		}
-		var lostShard uint32
-		var victims []string
-		for lostShard = 1; len(victims) < 2; {
-			lostShard++
-			victims = slices.DeleteFunc(replicasOf(lostShard), func(node string) bool { return slices.Contains(replicasOf(1), node) })
-		}
+		lostShard, victims := shardApartFromFirst(m)
 		healthy, lost := tenantsOn(m, 1, 2), tenantsOn(m, lostShard, 1)[0]
 		pushEach(t, cl, 1, "1m", healthy[0])
 		pushEach(t, cl, 200, "200ms", lost)
