@@ -22,7 +22,7 @@ func listLocks(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
-	form := c.messageForm()
+	form := c.keyForm()
 	return streamList(c, "locks", locks, size, func(l client.LockState) jsonapi.Lock { return jsonapi.NewListedLock(l, form) }, struct{}{})
 }
 

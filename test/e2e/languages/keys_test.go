@@ -212,8 +212,9 @@ func finishUpgrade(t *testing.T, c *cluster.Cluster) {
 
 // readsOfReleasedPython prints what each kind of read returns, or the type of its error.
 const readsOfReleasedPython = `
-import sys, kvd
+import sys, types, kvd
 db = kvd.Client(sys.argv[1:])
+db.lock("listed", ttl=3600, owner="hello", shared=True)
 db.put("v", "hello")
 db.put("large", "x" * 200_000)
 for read in (
@@ -225,6 +226,8 @@ for read in (
     lambda: db.get_many(["v", "large"])["v"],
     lambda: db.get_and_put("v", "hello"),
     lambda: db.transact(lambda tx: tx.get("v")),
+    lambda: types.SimpleNamespace(text=db.contenders("listed")[0].owner),
+    lambda: types.SimpleNamespace(text=db.locks()["listed"][0].owner),
 ):
     try:
         print(read().text)
