@@ -41,8 +41,11 @@ var _ = registerFeatures(
 		disturbs:   slotOwners,
 		constant:   true,
 		background: true,
-		configure:  func(s *swarm) { s.config.DefaultShards = true },
-		start:      startBallast,
+		configure: func(s *swarm) {
+			s.config.DefaultShards = true
+			useNearbyNodes(s)
+		},
+		start: startBallast,
 	},
 )
 
