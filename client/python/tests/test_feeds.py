@@ -96,7 +96,9 @@ class TestBlocking(ScriptedCase):
             for count, shard in enumerate([2, 1, 2, 1], start=3):
                 self.deliver_from(shard, f"t/{count}")
                 until(lambda: len(self.sources()) == count)
-        self.assertEqual((self.sources(), len(self.started)), ([10, 20, 10, 20, 10, 20], 4))
+            until(lambda: len(self.started) >= 4)
+            # Once the worker is stopped, the node ends the pop, and the worker may send another one before it notices.
+            self.assertEqual((self.sources(), len(self.started)), ([10, 20, 10, 20, 10, 20], 4))
 
     def test_slow_pop_keeps_its_handlers_unless_another_shard_has_jobs(self) -> None:
         with self.working(self.client, "t/", self.note, **OPTIONS):
@@ -138,7 +140,7 @@ class TestBlocking(ScriptedCase):
             until(lambda: self.advance(1) and len(self.requests("source")) == 4)
             self.proceed.set()
             until(lambda: len(self.sources()) == 3)
-        self.assertEqual(self.sources(), [10, 20, 20])
+            self.assertEqual(self.sources(), [10, 20, 20])
 
     def test_rejection_affects_only_its_queue(self) -> None:
         self.rejections = {"t/denied": "denied", "t/full": "over_quota"}
