@@ -333,7 +333,7 @@ func (q *Queue) findMessages(read queue.Reader, ids []string) (found []cancelTar
 	return found, cmp.Or(err, ambiguous)
 }
 
-// ambiguousID returns the error for a push ID that two messages have. Those of stored messages may have only 32 random bits.
+// ambiguousID returns the error for a push ID that two messages have. A stored message's ID may have only 32 random bits.
 func ambiguousID(id, first, second string) error {
 	return fmt.Errorf("%w: several messages have the ID %s: use %s or %s instead", client.ErrInvalid, id, first, second)
 }

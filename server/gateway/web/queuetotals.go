@@ -77,7 +77,7 @@ type queuePrefix struct {
 
 // prefixGroups groups queues by their names, up to the first separator after a common prefix.
 //
-// Queues arrive in the order of their keys, so those of a group are adjacent unless only some of them have a tag. Only such a group can
+// Queues arrive in the order of their keys, so a group's queues are adjacent unless only some of them have a tag. Only such a group can
 // be counted too low, and only among more than maxTrackedPrefixes.
 type prefixGroups struct {
 	common string

@@ -37,7 +37,7 @@ async function findInQueue({ queue, dead }, text, signal) {
 
 /** @type {(text: string, signal: AbortSignal) => Promise<{ matches: import("./search.js").Match[], rest: number, looked_bytes: number }>} */
 export async function searchJobs(text, signal) {
-  // A name that is not UTF-8 arrives quoted, and may then be that of a queue that the viewer cannot read.
+  // A name that is not UTF-8 arrives quoted, and may then belong to a queue that the viewer cannot read.
   const queues = (await get("queues", { limit: maxSearchedQueues }, signal)).queues.filter(q => may("read", queuePrefix(q.queue)))
   const found = await Promise.all(queues.map(queue => findInQueue(queue, text, signal)))
   // The search for an ID reads the keys of all messages. Each adds a millisecond.

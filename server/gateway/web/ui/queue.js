@@ -22,7 +22,7 @@ function parse(address) {
 }
 
 /**
- * firstState returns the list on which a queue opens: that of the jobs that make it late, or else its dead letters.
+ * firstState returns the list on which a queue opens: the jobs that make it late, or else its dead letters.
  * @type {(depth: Record<string, any>) => string}
  */
 function firstState(depth) {
