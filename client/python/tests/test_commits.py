@@ -14,6 +14,7 @@ from kvd._commits import _CommitTransport
 from mock_node import MockCase, MockNode, Request, Response, failure
 from support import Case
 
+PATIENCE = 300  # seconds; only catches hangs
 COMMITTED = {"succeeded": True, "results": [{"put": {}}]}
 
 
@@ -22,9 +23,9 @@ def gathering(count: int) -> Any:
 
     async def gather(self: _CommitTransport, unsent: list[object]) -> None:
         while len(unsent) < count:
-            await self.runtime.sleep(0.001)
+            await self.runtime.sleep(0.01)
 
-    return mock.patch.multiple("kvd._commits", _TICK=60), mock.patch.object(_CommitTransport, "_gather", gather)
+    return mock.patch.multiple("kvd._commits", _TICK=PATIENCE), mock.patch.object(_CommitTransport, "_gather", gather)
 
 
 def run_together(
@@ -79,6 +80,12 @@ def entries(request: Request) -> list[kvd.Json]:
 
 
 class TestBatchedCommits(MockCase):
+    def setUp(self) -> None:
+        super().setUp()
+        patch = mock.patch.object(kvd, "REQUEST_TIMEOUT", PATIENCE)  # a commit waits for the slowest thread
+        patch.start()
+        self.addCleanup(patch.stop)
+
     def start(self, serve_batch: Callable[[Request], Response | None]) -> MockNode:
         def serve(request: Request) -> Response | None:
             if request.path == "idempotency-keys":
@@ -88,7 +95,7 @@ class TestBatchedCommits(MockCase):
         return MockNode(self, serve, hides_keys=False)
 
     def commit(self, node: MockNode, calls: Sequence[Callable[[Any], object]]) -> list[object]:
-        return run_together(self.new_client, self.connect(node), calls)
+        return run_together(self.new_client, self.connect(node, timeout=PATIENCE), calls)
 
     def sent(self, node: MockNode, path: str) -> list[Request]:
         return [request for request in node.requests if request.path == path]

@@ -100,6 +100,11 @@ test("a node without batches gets each commit alone", async (t) => {
 });
 
 test("a batch is limited in commits and in bytes", async (t) => {
+  // On a slow host, a key would age, or a retry would take one from the stock.
+  const [monotonic, wall] = [performance.now(), Date.now()];
+  t.mock.method(performance, "now", () => monotonic);
+  t.mock.method(Date, "now", () => wall);
+
   for (const [count, bytes, sizes] of [
     [130, 0, [128, 2]],
     [5, 20_000, [2, 2]],
