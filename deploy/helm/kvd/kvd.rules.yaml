@@ -7,9 +7,11 @@ groups:
   - name: kvd
     rules:
       # Fires only after 5 minutes without a spare replica, to allow for rolling restarts. Shards with a replication factor
-      # of one or two do not report this metric.
+      # of one or two do not report this metric. A shard without slots has nothing to lose.
       - alert: KvdNoSpare
-        expr: count by (cluster) (max by (cluster, shard) (max_over_time(kvd_shard_spare[5m])) == 0)
+        expr: |
+          count by (cluster) (max by (cluster, shard) (max_over_time(kvd_shard_spare[5m])) == 0
+            unless on (cluster, shard) kvd_shard_without_slots)
         for: 1m
         labels: {severity: critical}
         annotations:

@@ -256,6 +256,11 @@ var thresholds = []struct {
 		`kvd_shard_has_leader{instance="n4:7402",shard="3"}`:    "0+0x",
 		`kvd_shard_without_slots{instance="n4:7402",shard="3"}`: "1+0x",
 	}},
+	{"KvdNoSpare", map[string]string{`kvd_shard_spare{instance="n4:7402",shard="3"}`: "0+0x"}},
+	{"", map[string]string{
+		`kvd_shard_spare{instance="n4:7402",shard="3"}`:         "0+0x",
+		`kvd_shard_without_slots{instance="n4:7402",shard="3"}`: "1+0x",
+	}},
 	{"KvdDiskFills", map[string]string{"kvd_store_file_bytes": "1e15+0x"}},
 	{"KvdNodeRestarts", map[string]string{"process_start_time_seconds": "0+60x"}},
 	{"KvdLeadersChange", map[string]string{"kvd_shard_leaderships_total": "0+1x"}},
