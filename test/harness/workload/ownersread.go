@@ -145,7 +145,7 @@ func (o *owner) readPages(ctx context.Context, cl *client.Client, rng *rand.Rand
 	for token := ""; token == "" || pauseRandomly(ctx, rng, maxPause); {
 		var page client.Page
 		var err error
-		triesOtherRevision := past && token != ""
+		triesOtherRevision := read.staleness == nil && token != ""
 		if triesOtherRevision {
 			// Unless this is rejected, the page must continue the token's snapshot.
 			page, err = cl.RangePage(ctx, append(slices.Clip(options), client.AtRevision(o.LastRevision()))...)
