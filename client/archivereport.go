@@ -8,6 +8,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/kvd-io/kvd/proto/kvdpb"
+	"github.com/kvd-io/kvd/proto/level"
 )
 
 // ArchiveReport is the state of a backup archive as reported to the cluster. The nodes export the archive's age as a
@@ -18,6 +19,8 @@ type ArchiveReport struct {
 	Revision uint64
 	// Follows is true if the backup is continuous rather than periodic.
 	Follows bool
+	// Interval is the longest time between the restore points of a continuous backup, or 0 if unknown.
+	Interval time.Duration
 	// Drilled is the time of the last restore drill, or zero if there has been none.
 	Drilled time.Time
 	// Warning is a problem with the certificate of the client that reported Revision, such as its imminent expiry.
@@ -52,8 +55,8 @@ func (a *Admin) CertificateWarning() string {
 }
 
 // ReportArchive reports the state of an archive to the cluster. Revision and Drilled never decrease, Follows stays true once
-// set, and an empty StandbyID keeps the stored one. A report with a nonzero Revision replaces the stored warning, or clears it
-// if there is none; other reports leave it unchanged.
+// set, and a zero Interval or StandbyID keeps the stored one. A report with a nonzero Revision replaces the stored warning, or
+// clears it if there is none; other reports leave it unchanged.
 //
 // It requires the backup permission. See Members for other errors.
 func (a *Admin) ReportArchive(ctx context.Context, r ArchiveReport) error {
@@ -67,6 +70,15 @@ func (a *Admin) ReportArchive(ctx context.Context, r ArchiveReport) error {
 	note.Warning = strings.ToValidUTF8(warnings, "?")
 	if !r.Drilled.IsZero() {
 		note.DrilledMs = uint64(r.Drilled.UnixMilli())
+	}
+	if r.Interval > 0 {
+		isSupported, err := a.client.cluster.HasLevel(ctx, level.BackupIntervals)
+		if err != nil {
+			return &Error{Op: "record archive", Err: err}
+		}
+		if isSupported {
+			note.IntervalMs = uint64(r.Interval.Milliseconds())
+		}
 	}
 
 	return a.sendArchiveReport(ctx, "record archive", &kvdpb.NoteArchiveRequest{Note: note})
@@ -91,6 +103,7 @@ func (a *Admin) Archives(ctx context.Context) ([]ArchiveReport, error) {
 					Archive:   note.Archive,
 					Revision:  note.Revision,
 					Follows:   note.Follows,
+					Interval:  time.Duration(note.IntervalMs) * time.Millisecond,
 					Warning:   note.Warning,
 					StandbyID: note.StandbyId,
 				}

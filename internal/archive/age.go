@@ -58,7 +58,12 @@ func (f *archiveSink) reportAge(ctx context.Context) {
 
 	ctx, cancel := context.WithTimeout(ctx, ageTimeout)
 	defer cancel()
-	report := client.ArchiveReport{Archive: GlobalName(f.opts.Location), Revision: f.storedUpTo, Follows: true}
+	report := client.ArchiveReport{
+		Archive:  GlobalName(f.opts.Location),
+		Revision: f.storedUpTo,
+		Follows:  true,
+		Interval: max(f.opts.StoreEvery, idleStoreInterval),
+	}
 	err := f.client.Admin().ReportArchive(ctx, report)
 	if err == nil {
 		f.ageReports.failedAt = time.Time{}

@@ -536,8 +536,10 @@ type ArchiveNote struct {
 	Follows   bool                   `protobuf:"varint,3,opt,name=follows,proto3" json:"follows,omitempty"`                      // Whether the backup is continuous.
 	DrilledMs uint64                 `protobuf:"varint,4,opt,name=drilled_ms,json=drilledMs,proto3" json:"drilled_ms,omitempty"` // The Unix time of the last test restore, or 0 if there has been none.
 	// A problem with the reporter's certificate. Every note with a revision replaces it, even if it is empty.
-	Warning       string `protobuf:"bytes,5,opt,name=warning,proto3" json:"warning,omitempty"`
-	StandbyId     string `protobuf:"bytes,6,opt,name=standby_id,json=standbyId,proto3" json:"standby_id,omitempty"` // For a mirror, the cluster ID of the standby, which identifies its history hold.
+	Warning   string `protobuf:"bytes,5,opt,name=warning,proto3" json:"warning,omitempty"`
+	StandbyId string `protobuf:"bytes,6,opt,name=standby_id,json=standbyId,proto3" json:"standby_id,omitempty"` // For a mirror, the cluster ID of the standby, which identifies its history hold.
+	// The longest interval between the restore points of a continuous backup, or 0 if unknown. It needs feature level 10.
+	IntervalMs    uint64 `protobuf:"varint,7,opt,name=interval_ms,json=intervalMs,proto3" json:"interval_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -612,6 +614,13 @@ func (x *ArchiveNote) GetStandbyId() string {
 		return x.StandbyId
 	}
 	return ""
+}
+
+func (x *ArchiveNote) GetIntervalMs() uint64 {
+	if x != nil {
+		return x.IntervalMs
+	}
+	return 0
 }
 
 type NoteArchiveRequest struct {
@@ -847,7 +856,7 @@ const file_kvdpb_backup_proto_rawDesc = "" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12\x14\n" +
 	"\x05above\x18\x02 \x01(\x04R\x05above\"I\n" +
 	"\x17AdvanceRevisionResponse\x12.\n" +
-	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\"\xb5\x01\n" +
+	"\x06header\x18\x01 \x01(\v2\x16.kvd.v1.ResponseHeaderR\x06header\"\xd6\x01\n" +
 	"\vArchiveNote\x12\x18\n" +
 	"\aarchive\x18\x01 \x01(\tR\aarchive\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x12\x18\n" +
@@ -856,7 +865,9 @@ const file_kvdpb_backup_proto_rawDesc = "" +
 	"drilled_ms\x18\x04 \x01(\x04R\tdrilledMs\x12\x18\n" +
 	"\awarning\x18\x05 \x01(\tR\awarning\x12\x1d\n" +
 	"\n" +
-	"standby_id\x18\x06 \x01(\tR\tstandbyId\"}\n" +
+	"standby_id\x18\x06 \x01(\tR\tstandbyId\x12\x1f\n" +
+	"\vinterval_ms\x18\a \x01(\x04R\n" +
+	"intervalMs\"}\n" +
 	"\x12NoteArchiveRequest\x12&\n" +
 	"\x06header\x18\x01 \x01(\v2\x0e.kvd.v1.HeaderR\x06header\x12'\n" +
 	"\x04note\x18\x02 \x01(\v2\x13.kvd.v1.ArchiveNoteR\x04note\x12\x16\n" +

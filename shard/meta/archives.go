@@ -151,12 +151,13 @@ func editArchives(notes []*kvdpb.ArchiveNote, req *kvdpb.NoteArchiveRequest) (*a
 	}
 
 	next := &kvdpb.ArchiveNote{
-		Archive:   name,
-		Revision:  max(notes[pos].Revision, req.Note.Revision),
-		Follows:   notes[pos].Follows || req.Note.Follows,
-		DrilledMs: max(notes[pos].DrilledMs, req.Note.DrilledMs),
-		Warning:   notes[pos].Warning,
-		StandbyId: cmp.Or(req.Note.StandbyId, notes[pos].StandbyId),
+		Archive:    name,
+		Revision:   max(notes[pos].Revision, req.Note.Revision),
+		Follows:    notes[pos].Follows || req.Note.Follows,
+		DrilledMs:  max(notes[pos].DrilledMs, req.Note.DrilledMs),
+		Warning:    notes[pos].Warning,
+		StandbyId:  cmp.Or(req.Note.StandbyId, notes[pos].StandbyId),
+		IntervalMs: cmp.Or(req.Note.IntervalMs, notes[pos].IntervalMs),
 	}
 	if req.Note.Revision > 0 {
 		next.Warning = fmt.Sprintf("%.*s", maxArchiveWarning, req.Note.Warning)

@@ -1582,6 +1582,7 @@ components:
               until: {type: [string, "null"]}
               age_ms: {type: integer, format: int64}
               follows: {type: boolean}
+              interval_ms: {type: integer, format: int64, description: The longest time between the restore points of a continuous backup}
               drilled: {type: [string, "null"]}
     Access:
       type: object

@@ -186,10 +186,15 @@ func TestStoppedBackup(t *testing.T) {
 	if got := reports[0].Revision; got != storedUpTo || got < last.Revision {
 		t.Errorf("got the restore point %d, want %d, which includes the write at %d", got, storedUpTo, last.Revision)
 	}
+	if got := reports[0].Interval; got != time.Minute {
+		t.Errorf("got the interval %v, want 1m", got)
+	}
 	page.awaitText(client.TimeOf(storedUpTo).UTC().Format(time.DateTime))
 
 	const revisionsPerMinute = 60_000 << 12
 	noError(t, cl.Admin().ReportArchive(t.Context(), client.ArchiveReport{Archive: "s3://nightly", Revision: last.Revision}))
+	hourly := client.ArchiveReport{Archive: "s3://hourly", Revision: last.Revision - 80*revisionsPerMinute, Follows: true, Interval: time.Hour}
+	noError(t, cl.Admin().ReportArchive(t.Context(), hourly))
 	noError(t, cl.Admin().ReportArchive(t.Context(), client.ArchiveReport{Archive: "s3://stream", Revision: last.Revision - 3*revisionsPerMinute, Follows: true}))
 	page.awaitTrue(`/^s3:..stream\s+continuous\s+stopped/.test(document.querySelector("tbody tr").innerText)`)
 	page.checkFit("stopped backup")

@@ -7,11 +7,11 @@ import { dateTime, span } from "./units.js"
 
 const empty = "No backups are registered. Start a continuous backup to enable point-in-time recovery."
 
-// In ms. A continuous backup reports each restore point, and creates one every minute even if the cluster is idle.
-const stoppedAfter = 120_000
+// In ms. Below level.BackupIntervals, a continuous backup does not report its own.
+const defaultInterval = 60_000
 
-/** @type {(archive: { follows: boolean, age_ms: number }) => boolean} */
-export const hasStopped = archive => archive.follows && archive.age_ms > stoppedAfter
+/** @type {(archive: { follows: boolean, age_ms: number, interval_ms?: number }) => boolean} */
+export const hasStopped = archive => archive.follows && archive.age_ms > 2 * (archive.interval_ms ?? defaultInterval)
 
 /** @type {(archive: object) => import("./cluster.js").Status} */
 function statusOf(archive) {
@@ -38,7 +38,7 @@ export async function draw(query, signal) {
   const isStandby = standbys.some(s => s.name === query)
   return [
     backupTable(worstFirst(archives, statusOf), isStandby ? "" : query, archives.some(a => a.follows)
-      && h("p", { class: "pager soft" }, `A continuous backup counts as stopped once its latest restore point is ${span(stoppedAfter)} old.`)),
+      && h("p", { class: "pager soft" }, "A continuous backup counts as stopped once it has missed two restore points.")),
     standbys.length > 0 && standbyTable(standbys, isStandby ? query : ""),
     may("backup") && commandCard("all", {
       "Start a continuous backup": "kvctl backup follow DIR",
