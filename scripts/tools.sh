@@ -102,7 +102,7 @@ spin)
 	command -v spin >/dev/null || install_packages "the Spin model checker" spin
 	;;
 browser)
-	command -v chromium >/dev/null || install_packages "Chromium, for the dashboard" chromium
+	command -v chromium-headless-shell >/dev/null || install_packages "Chromium's headless shell, for the dashboard" chromium-headless-shell
 	[ -x /usr/sbin/nginx ] || install_packages nginx nginx-light
 	;;
 languages)

@@ -58,14 +58,14 @@ func startBrowser(t *testing.T) *chromium {
 	}
 
 	args := []string{
-		"--headless", "--remote-debugging-pipe", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
+		"--remote-debugging-pipe", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
 		"--disable-component-update", "--disable-sync", "--hide-scrollbars", "--user-data-dir=" + t.TempDir(),
 		"--ignore-certificate-errors", // each test has its own CA
 	}
 	if os.Geteuid() == 0 { // Chromium cannot run as root with a sandbox
 		args = append(args, "--no-sandbox")
 	}
-	cmd := exec.Command("chromium", args...)
+	cmd := exec.Command("chromium-headless-shell", args...)
 	cmd.ExtraFiles = []*os.File{browserIn, browserOut} // descriptors 3 and 4
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
@@ -196,6 +196,13 @@ new MutationObserver((_, o) => document.querySelector("main .card") && (window.d
 func (p *tab) goTo(address string) {
 	p.t.Helper()
 	p.call(p.session, "Page.navigate", map[string]any{"url": p.reachableAt(address)}, nil)
+}
+
+// leavePage makes the next goTo load the dashboard anew. It waits, because Chromium may lose a navigation that overlaps this one.
+func (p *tab) leavePage() {
+	p.t.Helper()
+	p.goTo("about:blank")
+	p.awaitTrue(`location.href === "about:blank"`)
 }
 
 // eval evaluates a JavaScript expression in the page. If the result is a promise, eval waits for its value.

@@ -52,7 +52,7 @@ func TestOutage(t *testing.T) {
 		t.Helper()
 		// A page may show the previous sample of 5 s, and rounds to minutes from two minutes on.
 		want := min(time.Since(killed)-5*time.Second, 2*time.Minute)
-		page.goTo("about:blank")
+		page.leavePage()
 		page.goTo(ui + route)
 		if got := page.awaitSeconds(pattern); got < want || got > time.Since(killed)+2*time.Second {
 			t.Errorf("%s: n3 is unreachable for %v, want about %v", route, got, time.Since(killed))

@@ -139,7 +139,7 @@ func TestServicePermissions(t *testing.T) {
 	ui := "https://" + c.Node(0).HTTPAddr + "/ui/"
 	page := startBrowser(t).openTab("about:blank")
 	openAs := func(user string) {
-		page.goTo("about:blank")
+		page.leavePage()
 		page.goTo(ui + "#secret=" + tokens[user])
 		page.awaitText(user + "\nLog out")
 		page.click("Services")

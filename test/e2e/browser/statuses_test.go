@@ -4,6 +4,7 @@ package browser
 
 import (
 	"context"
+	"fmt"
 	"strings"
 	"sync"
 	"testing"
@@ -13,6 +14,7 @@ import (
 	"github.com/kvd-io/kvd/internal/archive"
 	"github.com/kvd-io/kvd/test/harness/cluster"
 	"github.com/kvd-io/kvd/test/harness/inmemory"
+	"github.com/kvd-io/kvd/test/harness/poll"
 )
 
 // TestChangingCluster: new and leaving shards and drained nodes are marked, and are no outage. Moves show their causes.
@@ -77,16 +79,20 @@ func TestAddShard(t *testing.T) {
 	page.awaitText("1 more without slots")
 	page.awaitText("A shard was added. Waiting: the plan is paused: run kvctl plan resume.")
 
-	var metrics strings.Builder
-	for i := range 3 {
-		text, err := c.Metrics(ctx, i)
-		noError(t, err)
-		metrics.WriteString(text)
-	}
-	got := strings.Count(metrics.String(), "kvd_shard_without_slots{")
-	if got != 1 || !strings.Contains(metrics.String(), `kvd_shard_without_slots{shard="3"} 1`) {
-		t.Errorf("got %d series of kvd_shard_without_slots, want one for shard 3", got)
-	}
+	// Only the leader of the meta shard reports it, and a busy host causes elections.
+	poll.Eventually(t, cluster.WaitTimeout, time.Second, func() error {
+		var metrics strings.Builder
+		for i := range 3 {
+			text, err := c.Metrics(ctx, i)
+			noError(t, err)
+			metrics.WriteString(text)
+		}
+		got := strings.Count(metrics.String(), "kvd_shard_without_slots{")
+		if got != 1 || !strings.Contains(metrics.String(), `kvd_shard_without_slots{shard="3"} 1`) {
+			return fmt.Errorf("got %d series of kvd_shard_without_slots, want one for shard 3", got)
+		}
+		return nil
+	})
 
 	const hot = "<i>hot</i>/\xff"
 	_, err = cl.Put(ctx, hot, []byte("popular"))
@@ -154,7 +160,7 @@ func TestRemovedNode(t *testing.T) {
 	p.awaitText("Try another node: n1 n2 n3")
 	p.wantNoText("healthy", "Showing data from")
 
-	p.goTo("about:blank")
+	p.leavePage()
 	p.goTo(ui + "#/nodes")
 	p.awaitText("Try another node: n1 n2 n3")
 	p.checkFit("removed node")
@@ -193,8 +199,8 @@ func TestStoppedBackup(t *testing.T) {
 
 	const revisionsPerMinute = 60_000 << 12
 	noError(t, cl.Admin().ReportArchive(t.Context(), client.ArchiveReport{Archive: "s3://nightly", Revision: last.Revision}))
-	hourly := client.ArchiveReport{Archive: "s3://hourly", Revision: last.Revision - 80*revisionsPerMinute, Follows: true, Interval: time.Hour}
-	noError(t, cl.Admin().ReportArchive(t.Context(), hourly))
+	seldom := client.ArchiveReport{Archive: "s3://seldom", Revision: last.Revision - 15*revisionsPerMinute, Follows: true, Interval: 12 * time.Minute}
+	noError(t, cl.Admin().ReportArchive(t.Context(), seldom))
 	noError(t, cl.Admin().ReportArchive(t.Context(), client.ArchiveReport{Archive: "s3://stream", Revision: last.Revision - 3*revisionsPerMinute, Follows: true}))
 	page.awaitTrue(`/^s3:..stream\s+continuous\s+stopped/.test(document.querySelector("tbody tr").innerText)`)
 	page.checkFit("stopped backup")
