@@ -61,8 +61,9 @@ var apiBugs = []bug{
 			+ if err != nil || res.Succeeded { return false, err }
 			+ }
 			  res, err := b.session.client.Txn(ctx, client.Txn{Then: []client.Op{client.OpGet(b.key)}})`}}},
-	{"compacted-ack-not-taken", "The retry of an ack fails if its history is compacted.",
+	{"compacted-ack-not-taken", "The retry of an ack reports that the message was not in flight, as if its history were compacted.",
 		testRun{pkg: "test/integration/sim", pattern: "^TestSettleRetryAfterCompaction$"}, []edit{{"client/concurrency", `
-			- case s.attempts == 0:
-			+ case s.attempts == 0 && !BUG:`}}},
+			+ case BUG:
+			+ setState(s.pending, gone)
+			  case s.attempts == 0:`}}},
 }
