@@ -18,7 +18,7 @@ func (a *agent) fillTree(t *testing.T, prefix string, keys int) {
 		ops[i] = client.OpPut(fmt.Sprint("{consul/dc1}k", prefix, i), nil, client.AllowReserved())
 	}
 	c := a.kvdClient(t)
-	for batch := range slices.Chunk(ops, 2000) {
+	for batch := range slices.Chunk(ops, 250) { // 8 MB of long keys would time out under the race detector
 		if _, err := c.Txn(t.Context(), client.Txn{Then: batch}); err != nil {
 			t.Fatal(err)
 		}
