@@ -82,9 +82,11 @@ def entries(request: Request) -> list[kvd.Json]:
 class TestBatchedCommits(MockCase):
     def setUp(self) -> None:
         super().setUp()
-        patch = mock.patch.object(kvd, "REQUEST_TIMEOUT", PATIENCE)  # a commit waits for the slowest thread
-        patch.start()
-        self.addCleanup(patch.stop)
+        # A commit waits for the slowest of the others.
+        for limit in "REQUEST_TIMEOUT", "RETRY_TIMEOUT", "_idempotency._KEY_LIFETIME":
+            patch = mock.patch(f"kvd.{limit}", PATIENCE)
+            patch.start()
+            self.addCleanup(patch.stop)
 
     def start(self, serve_batch: Callable[[Request], Response | None]) -> MockNode:
         def serve(request: Request) -> Response | None:
@@ -95,7 +97,7 @@ class TestBatchedCommits(MockCase):
         return MockNode(self, serve, hides_keys=False)
 
     def commit(self, node: MockNode, calls: Sequence[Callable[[Any], object]]) -> list[object]:
-        return run_together(self.new_client, self.connect(node, timeout=PATIENCE), calls)
+        return run_together(self.new_client, self.connect(node), calls)
 
     def sent(self, node: MockNode, path: str) -> list[Request]:
         return [request for request in node.requests if request.path == path]

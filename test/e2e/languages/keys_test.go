@@ -106,7 +106,7 @@ func startWriters(t *testing.T, c *cluster.Cluster, python, javaScript []byte, l
 		t.Cleanup(func() {
 			_ = w.program.Wait()
 			if t.Failed() {
-				t.Logf("stderr of %s:\n%s", name, &w.stderr)
+				t.Logf("%s: %v\nstdout: %s\nstderr: %s\n%s", name, w.program.ProcessState, &w.stdout, &w.stderr, w.proxies.lastResponses())
 			}
 		})
 		ws.all = append(ws.all, w)

@@ -21,6 +21,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/kvd-io/kvd/client"
 	"github.com/kvd-io/kvd/client/concurrency"
@@ -51,6 +52,7 @@ type lossyProxies struct {
 	mu                       sync.Mutex // guards the fields below
 	dropped                  map[string]bool
 	txns, watches, watchNode int
+	responses                []string // for the log of a failed test
 }
 
 const orders = 10
@@ -70,6 +72,9 @@ func (p *lossyProxies) intercept(node int, resp *http.Response) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
+	request := resp.Request
+	p.responses = append(p.responses, fmt.Sprintln(time.Now().Format(time.StampMilli), "node", node+1, request.Method, request.URL.Path, resp.Status))
+
 	key := resp.Header.Get("Idempotency-Key")
 	if resp.Request.URL.Path == "/v1/watch" {
 		p.watches++
@@ -87,6 +92,12 @@ func (p *lossyProxies) intercept(node int, resp *http.Response) error {
 		}
 	}
 	return errors.New("response dropped")
+}
+
+func (p *lossyProxies) lastResponses() string {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return strings.Join(p.responses[max(len(p.responses)-40, 0):], "")
 }
 
 // TestOrders: each example bills and prints every order exactly once, despite lost responses and a node failure. The clients
