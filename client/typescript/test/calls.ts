@@ -25,7 +25,7 @@ export const CLIENT_CALLS = [
   ...methods("transact", (tx: Transaction) => tx.put("k", "v")),
   ...methods("renew unlock", LOCK),
   ...methods("fenced", LOCK, () => {}),
-  ...methods("work", "work", () => assert.fail("the job has failed")),
+  ...methods("work", "tasks", () => assert.fail("the job has failed")),
   ...methods("ack nack release renewMessage", "q", MESSAGE),
   ...methods("request", "GET", "cluster", {}, undefined),
 ];

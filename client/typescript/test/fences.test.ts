@@ -54,7 +54,7 @@ const lost = (name: string) => ({ reason: "fenced", message: new RegExp(`lock "$
 /** Starts a node that lets each call get as far as its last request. `fences` takes those that it has got. */
 async function startRecorder(t: TestContext, cluster = "a") {
   const node = await startMock(t, (req, res, { pathname }) => {
-    if (pathname.endsWith("/work/batch/pop") && node.requests.length === 1) {
+    if (pathname.endsWith("/tasks/batch/pop") && node.requests.length === 1) {
       res.end(JSON.stringify({ messages: [MESSAGE] }));
     } else if (pathname.endsWith("/pop")) {
       res.writeHead(400).end('{"error": {"reason": "invalid"}}');

@@ -52,7 +52,7 @@ async function newObserver(t: TestContext): Promise<(invoke: Invoke, options: ob
     const results = body.match(/"job_state"/g)?.map(() => ({ job_state: { state: "none" } }));
 
     // These let calls get as far as their last request.
-    if (pathname.endsWith("/work/batch/pop") && seen.length === 1) res.end(JSON.stringify({ messages: [MESSAGE] }));
+    if (pathname.endsWith("/tasks/batch/pop") && seen.length === 1) res.end(JSON.stringify({ messages: [MESSAGE] }));
     else if (pathname.endsWith("/nack") || pathname.endsWith("/settle")) res.end("{}");
     else if (pathname.endsWith("/job") && req.method === "GET") res.end('{"state": "none"}');
     else if (results) res.end(JSON.stringify({ revision: 1, results }));
