@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property, partial
-from queue import Empty, SimpleQueue
 from typing import Any, cast
 from urllib.parse import urlsplit
 
@@ -32,22 +31,24 @@ def _max_block(seconds: float) -> float:
 
 
 class _ThreadBell:
-    """Unlike a threading.Event, a SimpleQueue stays intact if a signal handler rings it or raises an exception."""
+    """Unlike a threading.Event, a lock stays intact if a signal handler rings it or raises an exception.
+
+    So would a SimpleQueue, but in Python 3.11 its get blocks forever if the timeout elapses before it starts to wait.
+    """
 
     def __init__(self) -> None:
-        self._rings: SimpleQueue[None] = SimpleQueue()
+        self._silence = threading.Lock()
+        self._silence.acquire()
 
     def ring(self) -> None:
-        if self._rings.empty():
-            self._rings.put(None)
+        with suppress(RuntimeError):  # it has rung already
+            self._silence.release()
 
     async def wait(self, seconds: float) -> None:
         while True:
             step = _max_block(seconds)
-            with suppress(Empty):
-                return self._rings.get(timeout=step)
             seconds -= step
-            if seconds <= 0:
+            if self._silence.acquire(timeout=step) or seconds <= 0:
                 return
 
 

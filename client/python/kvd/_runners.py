@@ -2,16 +2,17 @@
 
 import asyncio
 import contextvars
+import math
 import signal
 import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from queue import Empty, SimpleQueue
+from queue import SimpleQueue
 from typing import Any, Protocol
 
-from ._blocking import _max_block, _ThreadBell
+from ._blocking import _ThreadBell
 from ._forks import _exit_child, _process
 from ._runtime import _CLEANUP_TIMEOUT, _Runtime, _run
 
@@ -230,7 +231,8 @@ class _ThreadRunner:
     def __init__(self, uses_caller: bool) -> None:
         self._threads = _Threads()
         self.uses_caller = uses_caller
-        self._for_caller: SimpleQueue[_Call | None] = SimpleQueue()  # None once the loop has ended
+        self._for_caller: deque[_Call | None] = deque()  # None once the loop has ended
+        self._caller_bell = _ThreadBell()
 
     def supervise(self, loop: _Loop) -> None:
         failures: list[BaseException | None] = []
@@ -239,7 +241,7 @@ class _ThreadRunner:
         def end(failure: BaseException | None) -> None:
             self._threads.close()
             failures.append(failure)
-            self._for_caller.put(None)
+            self._pass_to_caller(None)
             ended.ring()
 
         try:
@@ -255,11 +257,14 @@ class _ThreadRunner:
         if failures[0]:
             raise failures[0]
 
+    def _pass_to_caller(self, call: _Call | None) -> None:
+        self._for_caller.append(call)
+        self._caller_bell.ring()
+
     def _serve_next(self) -> bool:
-        try:
-            call = self._for_caller.get(timeout=_max_block(float("inf")))
-        except Empty:
-            return True
+        while not self._for_caller:
+            _run(self._caller_bell.wait(math.inf))
+        call = self._for_caller.popleft()
         if call is None:
             return False
         failure = call.execute()
@@ -273,7 +278,7 @@ class _ThreadRunner:
     def start_handler(self, work: _Work, done: _Done) -> _Execution:
         call = _Call(work, done)
         if self.uses_caller:
-            self._for_caller.put(call)
+            self._pass_to_caller(call)
         else:
             self._threads.submit(call)
         return call

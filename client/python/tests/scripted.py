@@ -15,7 +15,7 @@ class ScriptedCase(WorkerCase, MockCase):
     def setUp(self) -> None:
         super().setUp()
         self.clock = VirtualClock(self)
-        self.pops: queue.SimpleQueue[Response] = queue.SimpleQueue()
+        self.pops: queue.Queue[Response] = queue.Queue()
         self.missing: set[str] = set()
         self.settle_failures: list[Response] = []
         self.may_settle = threading.Event()

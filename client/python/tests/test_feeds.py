@@ -18,8 +18,8 @@ OPTIONS: dict[str, Any] = {"as_prefix": True, "visibility": 600}
 
 class TestBlocking(ScriptedCase):
     def setUp(self) -> None:
-        self.searches: queue.SimpleQueue[Response] = queue.SimpleQueue()
-        self.pops_at: dict[str, queue.SimpleQueue[Response]] = defaultdict(queue.SimpleQueue)
+        self.searches: queue.Queue[Response] = queue.Queue()
+        self.pops_at: dict[str, queue.Queue[Response]] = defaultdict(queue.Queue)
         self.rejections: dict[str, str] = {}  # by queue
         self.proceed = threading.Event()
         super().setUp()

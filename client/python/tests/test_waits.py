@@ -6,6 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import kvd
+from kvd._blocking import _ThreadBell
+from kvd._runtime import _run
 from support import PROXY, Case, until
 
 
@@ -66,6 +68,17 @@ class TestWaits(Case):
         with self.assert_fails("outcome_unknown"):
             client.pop(self.name, wait=0.5)
         self.assertEqual([*client.watch(self.name, wait=0.2), *client.observe(self.name, wait=0.2)], [])
+
+    def test_a_pause_ends_if_its_time_is_up_before_it_begins(self) -> None:
+        """A backoff may be that short, and a busy host may suspend a thread for longer than any backoff."""
+        def pause() -> None:
+            for _ in range(30_000):
+                _run(_ThreadBell().wait(1e-9))
+
+        thread = threading.Thread(target=pause, daemon=True)
+        thread.start()
+        thread.join(60)
+        self.assertFalse(thread.is_alive())
 
     def test_cancel(self) -> None:
         cancel = threading.Event()

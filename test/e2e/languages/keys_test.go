@@ -100,6 +100,7 @@ func startWriters(t *testing.T, c *cluster.Cluster, python, javaScript []byte, l
 		w.program.Env = append(w.program.Environ(), fmt.Sprint("WAIT=", lockWait.Seconds()))
 		w.program.Stdout = &w.stdout
 		w.program.Stderr = &w.stderr
+		dumpStacksAtEnd(w.program)
 		if err := w.program.Start(); err != nil {
 			t.Fatal(err)
 		}

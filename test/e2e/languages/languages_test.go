@@ -20,6 +20,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -42,6 +43,12 @@ func run(t *testing.T, dir string, command ...string) string {
 		t.Fatalf("%v: %v\n%s", command, err, out)
 	}
 	return string(out)
+}
+
+// dumpStacksAtEnd makes a Go or Python program that still runs when the test ends write its stacks to stderr.
+func dumpStacksAtEnd(program *exec.Cmd) {
+	program.Env = append(program.Environ(), "PYTHONFAULTHANDLER=1")
+	program.Cancel = func() error { return program.Process.Signal(syscall.SIGABRT) }
 }
 
 // lossyProxies drop the first successful response to every write. Halfway through the transactions, they kill the node that

@@ -210,6 +210,7 @@ func (s *scenario) startProgram(name string, command []string, env ...string) *e
 	program.Env = append(os.Environ(), env...)
 	program.Stdout = out
 	program.Stderr = new(strings.Builder)
+	dumpStacksAtEnd(program)
 	s.check(program.Start())
 	s.t.Cleanup(func() {
 		_ = program.Wait()
