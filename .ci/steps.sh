@@ -23,6 +23,8 @@ common_inputs=(
 	':!*_test.go' ':!*/testdata/*' ':!client/python' ':!client/typescript'
 )
 go_files='*.go *go.mod *go.sum'
+# For steps that look for faults in the code alone. The step test-all checks the pages.
+code='. :!*.md :!docs/*.png :!docs/*.svg'
 manual='README.md docs/using docs/operations docs/compatibility'
 
 # Steps that --all adds. They draw fresh seeds.
@@ -41,7 +43,7 @@ long static-binaries '' go.mod 'make build; for binary in bin/kvd bin/kvctl; do 
 long demo '' scripts/demo.sh 'make demo'
 long model 'cc spin' test/model 'make model'
 long vet-darwin '' "$go_files" 'make vet-darwin'
-long unprivileged iproute . 'make test-unprivileged'
+long unprivileged iproute "$code" 'make test-unprivileged'
 long browser browser 'test/e2e/browser docs/operations/security.md' 'make test-browser'
 long recipes languages "test/e2e/languages client/python client/typescript examples $manual" 'make test-recipes'
 long bench '' 'test/bench client/python client/typescript' 'go -C test/bench test -tags invariants -timeout 5m ./...'
@@ -62,10 +64,10 @@ long kubernetes-suite '' test/compat/kubernetes 'go -C test/compat/kubernetes ve
 # The API servers compare their caches with kvd every 5 minutes.
 long kubernetes '' test/compat/kubernetes 'make kubernetes DURATION=6m'
 long soak '' test/e2e/faults 'make soak SHORT= DURATION=5m'
-long planted-bugs '' . 'make planted-bugs'
+long planted-bugs '' "$code" 'make planted-bugs'
 # Other steps run the simulator and the skipped tests.
 long test-all promtool . 'make test-all SHORT= EXCEPT=./test/integration/sim TEST_ARGS="-skip \"^Test(Faults|RollingUpgrade)\b\""'
-long race cc . 'make race'
+long race cc "$code" 'make race'
 
 long slow-nodes '' test/bench 'make slow-nodes' idle_step
 long memory '' test/e2e/memory 'make test-memory SHORT=' idle_step
