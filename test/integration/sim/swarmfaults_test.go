@@ -2,7 +2,6 @@ package sim
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -11,15 +10,13 @@ import (
 	"github.com/kvd-io/kvd/shard"
 	"github.com/kvd-io/kvd/shard/replica"
 	"github.com/kvd-io/kvd/shard/twophase"
-	"github.com/kvd-io/kvd/test/harness/disk"
 	"github.com/kvd-io/kvd/test/harness/history"
 	"github.com/kvd-io/kvd/test/harness/schedule"
 	"github.com/kvd-io/kvd/test/harness/workload"
 )
 
 const (
-	noFaults  = "no-faults"
-	diskBytes = 128 << 20
+	noFaults = "no-faults"
 	// maxDrillRecovery allows for one failed election.
 	maxDrillRecovery = 5 * time.Second
 	maxStepDelay     = 600 * time.Millisecond
@@ -108,37 +105,6 @@ func (s *swarm) drawSchedule() {
 		s.drill = new(schedule.RandomDrill(rng))
 	}
 	s.schedule = schedule.Random(rng, config)
-}
-
-// makeDisks gives each node a disk that can lose power. It returns false if this host cannot do that.
-func (s *swarm) makeDisks() bool {
-	t := s.t
-	size := int64(diskBytes)
-	if s.has("small-pages") {
-		size *= 4 // or slot moves would wait for space
-	}
-
-	disks := make(map[string]*disk.Disk)
-	for i := range s.config.Nodes {
-		name := fmt.Sprintf("n%d", i+1)
-		d, err := disk.New(t.TempDir(), name, size)
-		if errors.Is(err, disk.ErrUnsupported) {
-			t.Logf("LEFT OUT: %v: %v", DiskFaults, err)
-			return false
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
-
-		t.Cleanup(func() {
-			if err := d.Close(); err != nil {
-				t.Error(err)
-			}
-		})
-		disks[name] = d
-	}
-	s.config.Disks = disks
-	return true
 }
 
 // playDrill checks that writes resume without waiting for a slow disk.
