@@ -212,11 +212,12 @@ class TestBlocking(ScriptedCase):
             until(lambda: len(self.started) == 2)
             self.stop.set()
             until(lambda: len(self.logs) == 2)
+            self.clock.advance(2)
             time.sleep(0.3)
             self.assertEqual(self.sent(), [])
             self.finished.add("slow")
             until(self.sent)
-            self.clock.advance(3)
+            self.clock.advance(1)  # after 2 s, a settle whose response is still on its way would be sent again
             until(lambda: len(self.sent()) == 2)
             self.finished.add("hung")
         self.assertEqual(self.sent(), [{"id": "slow", "outcome": "release"}, postponed("hung", 600)])
