@@ -37,7 +37,7 @@ subjects: [{kind: ServiceAccount, name: kvd-secret}]
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: kvd-secret-b117241a
+  name: kvd-secret-4aa87961
   labels:
     app: kvd-secret
 spec:
