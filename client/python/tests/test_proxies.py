@@ -61,14 +61,18 @@ class TestAsyncThrottling(TestThrottling):
 class TestWaits(Case):
     def test_lock_waiters_keep_their_places_when_they_reconnect(self) -> None:
         holder = self.client.lock(self.name, 600)
-        with mock.patch("kvd._transport._MAX_SILENCE", 1), self.assertNoLogs("kvd"), ThreadPoolExecutor() as threads:
-            first = threads.submit(self.proxied.request, "POST", f"locks/{self.name}", ttl=600, wait=200)
-            until(lambda: len(self.client.contenders(self.name)) == 2)
-            second = threads.submit(lambda: asyncio.run(kvd.AsyncClient([PROXY]).lock(self.name, 600, math.inf)))
-            until(lambda: len(self.client.contenders(self.name)) == 3)
-            places = [contender.token for contender in self.client.contenders(self.name)[1:]]
+        with self.assertNoLogs("kvd"), ThreadPoolExecutor() as threads:
+            with mock.patch("kvd._transport._MAX_SILENCE", 1):
+                first = threads.submit(self.proxied.request, "POST", f"locks/{self.name}", ttl=600, wait=200)
+                until(lambda: len(self.client.contenders(self.name)) == 2)
+                second = threads.submit(lambda: asyncio.run(kvd.AsyncClient([PROXY]).lock(self.name, 600, math.inf)))
+                until(lambda: len(self.client.contenders(self.name)) == 3)
+                places = [contender.token for contender in self.client.contenders(self.name)[1:]]
+                until(lambda: self.proxy.count("POST /v1/locks") >= 10)
+                attempts = self.proxy.count("?ttl=")
 
-            until(lambda: self.proxy.count("POST /v1/locks") >= 10)
+            # On a busy host, an attempt of one second would be gone before the node could report the grant.
+            until(lambda: self.proxy.count("?ttl=") > attempts)
             self.client.unlock(holder)
             self.client.unlock(cast(kvd.Lock, first.result(60)))
             self.assertEqual([first.result()["token"], second.result(60)["token"]], places)

@@ -25,6 +25,7 @@ const (
 	nameLookups                                     // DNS works
 	memoryBudget                                    // no other feature sets or occupies it
 	smallKeyspace                                   // there are few enough keys to copy, compare or replay them all
+	fewDeletedKeys                                  // a slot move can scan them all in very small pages
 )
 
 // feature is a workload, a setting or a kind of fault that a seed of TestFaults may draw.

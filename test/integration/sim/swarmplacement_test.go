@@ -37,7 +37,7 @@ var _ = registerFeatures(
 		name:       defaultLayout,
 		percent:    10,
 		needs:      []string{smallLimits},
-		uses:       smallKeyspace | nearbyNodes | history.DiskSpace,
+		uses:       smallKeyspace | fewDeletedKeys | nearbyNodes | history.DiskSpace,
 		disturbs:   slotOwners,
 		constant:   true,
 		background: true,

@@ -106,7 +106,7 @@ var _ = registerFeatures(
 		}
 		if s.movesSlots() { // a move copies one page per round trip, and must outpace the writers
 			s.config.ShrinkLimits = min(s.config.ShrinkLimits, 2000)
-			if s.has("ttl-flood") || s.has(freeHandlers) { // they leave thousands of deleted keys for the copy to scan
+			if _, disturbs := resourcesOf(s.features); disturbs&fewDeletedKeys != 0 {
 				s.config.ShrinkLimits = 100
 			}
 		}

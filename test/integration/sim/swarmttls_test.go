@@ -19,11 +19,12 @@ const (
 )
 
 var _ = registerFeatures(feature{
-	name:    "ttl-flood",
-	percent: 25,
-	uses:    history.LeaseMemory,
-	paths:   []string{pathTTLExtended, pathTTLRenewed},
-	start:   startTTLFlood,
+	name:     "ttl-flood",
+	percent:  25,
+	uses:     history.LeaseMemory,
+	disturbs: fewDeletedKeys,
+	paths:    []string{pathTTLExtended, pathTTLRenewed},
+	start:    startTTLFlood,
 })
 
 // ttlFlood writes bursts of keys with short TTLs, and checks when and how each one disappears.

@@ -26,7 +26,13 @@ const (
 
 var _ = registerFeatures(
 	feature{name: hotNames, percent: 15, paths: []string{pathHotNameRuns}, start: workRounds(hotNames, (*workRound).playHotName)},
-	feature{name: freeHandlers, percent: 15, paths: []string{pathSuspectAndLong}, start: workRounds(freeHandlers, (*workRound).playSuspects)},
+	feature{
+		name:     freeHandlers,
+		percent:  15,
+		disturbs: fewDeletedKeys,
+		paths:    []string{pathSuspectAndLong},
+		start:    workRounds(freeHandlers, (*workRound).playSuspects),
+	},
 	feature{name: nameRuns, percent: 15, paths: []string{pathRunAfterAborted}, start: workRounds(nameRuns, (*workRound).playNameRuns)},
 )
 

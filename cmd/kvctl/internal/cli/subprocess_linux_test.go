@@ -347,8 +347,8 @@ func TestNoSuspensionWithoutShell(t *testing.T) {
 // TestUnstoppableProcessIsReported: kvctl names a process that it may not signal, as under sudo, and does not wait for it.
 func TestUnstoppableProcessIsReported(t *testing.T) {
 	const withoutKill = "setpriv --bounding-set -kill --inh-caps -kill "
-	if err := exec.Command("sh", "-c", withoutKill+"setpriv --reuid 65534 true").Run(); err != nil {
-		t.Skipf("needs root and setpriv(1): %v", err)
+	if err := exec.Command("sh", "-c", withoutKill+"setpriv --reuid 65534 true").Run(); err != nil || os.Getuid() != 0 {
+		t.Skipf("needs root and setpriv(1): user %d, error %v", os.Getuid(), err)
 	}
 	const script = "exec setpriv --reuid 65534 sh -c 'echo $$ >&3; exec sleep 600' 3>worker"
 	j := launchJob(t, "exec "+withoutKill+runnerCommand, script, false /* onTerminal */)
