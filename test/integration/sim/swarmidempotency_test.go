@@ -7,11 +7,13 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"net/url"
 	"strings"
 	"sync"
 	"time"
 
 	"github.com/kvd-io/kvd/client"
+	"github.com/kvd-io/kvd/client/concurrency"
 	"github.com/kvd-io/kvd/test/harness/history"
 )
 
@@ -116,7 +118,8 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 	if !c.isPaced {
 		sleepFor(ctx, durationBelow(c.rng, time.Second))
 	}
-	expiry := time.Now().Add(min(s.config.Retention.Dedupe/2, time.Minute))
+	began := time.Now()
+	expiry := began.Add(min(s.config.Retention.Dedupe/2, time.Minute))
 
 	for !ok && sleepFor(ctx, 100*time.Millisecond) && time.Now().Before(expiry) {
 		var responses [2]keyedResponse
@@ -179,6 +182,9 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 			case resp.isWithdrawn() && first.isWithdrawn():
 			case resp.isOverQuota() && first.isOverQuota():
 				s.reached(pathFinalRejection)
+			case s.omitsEndedDelivery(line, began, first, resp):
+			case s.omitsEndedDelivery(line, began, resp, first):
+				first = resp
 			case resp != first && !resp.mayHaveExpired() && !first.mayHaveExpired():
 				s.report(fmt.Errorf("%s: got both %v and %v, want equal responses", line, first, resp))
 			case req.book != nil:
@@ -193,6 +199,26 @@ func (c *retryingClient) send(ctx context.Context, req keyedRequest, suffixes ..
 		s.recorder.RecordCall(c.workload, c.number, history.CallPut, err)
 	}
 	return first, ok
+}
+
+// omitsEndedDelivery reports whether one duplicate of a pop got a message, and the other none because that delivery is over.
+func (s *swarm) omitsEndedDelivery(line string, sent time.Time, delivery, empty keyedResponse) bool {
+	rest, isQueue := strings.CutPrefix(line, "POST queues/")
+	name, query, isPop := strings.Cut(rest, "/pop?")
+	if !isQueue || !isPop || delivery.status != http.StatusOK || empty.status != http.StatusNoContent {
+		return false
+	}
+
+	params, err := url.ParseQuery(strings.TrimSpace(query))
+	s.report(err)
+	if visibility, err := time.ParseDuration(params.Get("visibility")); err == nil && time.Since(sent) >= visibility {
+		return true
+	}
+	found, err := concurrency.NewQueue(s.admin, name).Find(s.deadline(recoverTimeout), delivery.field("id"))
+	if err != nil {
+		return errors.Is(err, concurrency.ErrNoMessage) || !s.isFaultless()
+	}
+	return found.State != concurrency.StateTaken || found.ID != delivery.field("id")
 }
 
 // isWithdrawn reports whether a lock request has left the queue. The reason depends on whether the lock is free by now.
