@@ -161,7 +161,8 @@ func TestQueueSetBatches(t *testing.T) {
 			return nil
 		}, concurrency.Concurrency(handlers))
 		time.Sleep(time.Second)
-		if got, limit := commands()-before, 4.0*tenants/handlers; got > limit {
+		const batches = tenants/handlers + 1 // each of the two shards can end with a partial one
+		if got, limit := commands()-before, 4.0*batches; got > limit {
 			t.Errorf("got %v commands for %d jobs, want at most %v", got, tenants, limit)
 		}
 
