@@ -48,7 +48,10 @@ func (s *swarm) makeDisks() bool {
 	s.config.Disks = disks
 
 	// All disks start out the same.
-	capacity, total, _ := vfs.Space(vfs.OS, disks["n1"].Dir())
+	capacity, total, known := vfs.Space(vfs.OS, disks["n1"].Dir())
+	if !known {
+		t.Fatal("cannot measure the free space of a new disk")
+	}
 	configure := s.config.ConfigureNode
 	s.config.ConfigureNode = func(cfg *server.Config) {
 		if configure != nil {
