@@ -142,10 +142,15 @@ func TestQueueSetBesideFlood(t *testing.T) {
 // TestQueueSetBatches: one command takes from many queues, and one settles them, also if their jobs are named, fail, or were delayed.
 func TestQueueSetBatches(t *testing.T) {
 	const tenants, handlers = 400, 50
-	withSettledCluster(t, Config{Nodes: 1, Shards: 2, SyncDelay: 10 * time.Millisecond}, func(t *testing.T, c *Cluster, cl *client.Client, _ *client.Map) {
+	withSettledCluster(t, Config{Nodes: 1, Shards: 2, SyncDelay: 10 * time.Millisecond}, func(t *testing.T, c *Cluster, cl *client.Client, m *client.Map) {
 		var producers sync.WaitGroup
-		for _, name := range tenantNames(tenants) {
-			producers.Go(func() { pushNamed(t, concurrency.NewQueue(cl, name), "job", true) })
+		perShard := make(map[uint32]int)
+		for _, name := range tenantNames(2 * tenants) {
+			// Each shard gets half of the jobs, so that none ends with a partial batch.
+			if shard := shardOfQueue(m, name); perShard[shard] < tenants/2 {
+				perShard[shard]++
+				producers.Go(func() { pushNamed(t, concurrency.NewQueue(cl, name), "job", true) })
+			}
 		}
 		producers.Wait()
 		commands := func() float64 {
@@ -161,8 +166,8 @@ func TestQueueSetBatches(t *testing.T) {
 			return nil
 		}, concurrency.Concurrency(handlers))
 		time.Sleep(time.Second)
-		const batches = tenants/handlers + 1 // each of the two shards can end with a partial one
-		if got, limit := commands()-before, 4.0*batches; got > limit {
+		// Depending on scheduling, about one run in eight has one more command.
+		if got, limit := commands()-before, 4.0*tenants/handlers+1; got > limit {
 			t.Errorf("got %v commands for %d jobs, want at most %v", got, tenants, limit)
 		}
 
